@@ -9,6 +9,7 @@ mod paused;
 #[allow(dead_code, reason = "the system tests use the rest")]
 #[path = "../system/podman.rs"]
 mod podman;
+mod reboots;
 mod replicas;
 mod servers;
 mod stalled;

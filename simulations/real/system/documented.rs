@@ -79,6 +79,7 @@ fn resuming(a: &mut Asker, mesh: &Mesh) {
     super::harness::in_state(mesh.state("alpha"), &id, &["running"]);
     for jobs in ["/v1/jobs", "/v1/local/jobs"] {
         a.post(mesh, &format!("{jobs}/{id}/live-files"), json!({"paths": ["out"]}));
+        a.post(mesh, &format!("{jobs}/{id}/unsynced-files"), json!({"attempt": 1}));
     }
     a.ask(mesh, "alpha", Method::PATCH, &format!("/v1/jobs/{id}"), json!({"priority": 40})).expect("changed");
     a.post(mesh, &format!("/v1/local/notifications/{id}"), Value::Null);

@@ -68,6 +68,13 @@ pub trait AgentDisks: Sync {
     fn datasets(&self, own: &[Item]) -> Vec<Item>;
     /// Asks every machine, or the one with this name.
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage>;
+    /// Has the machines with these names, which commas separate, send what an attempt has left
+    /// [unsynced](starling_supervisor::synced). Each tree comes with its rank.
+    async fn fetch_unsynced(
+        &self,
+        key: AttemptKey,
+        nodes: &str,
+    ) -> Result<Vec<(Option<u32>, starling_data::Hold)>, starling_data::Error>;
     /// The counters that machines have sent lately, with their names.
     fn counters(&self) -> Vec<(String, Arc<machine_counters::MachineCounters>)>;
 }

@@ -23,6 +23,7 @@ use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop, ended_now};
 use starling_supervisor::isolation::Isolation;
 use starling_supervisor::lease::Lease;
 use starling_supervisor::unpausable::Unpausable;
+use starling_supervisor::workspace::Workspace;
 use starling_supervisor::{cgroup, container, environment, files, guard, limits, secrets, unpausable};
 use tokio::sync::Notify;
 
@@ -484,7 +485,8 @@ impl Keeper {
     fn say_ended(&self, key: AttemptKey, ended: Ended) {
         let Ended { outcome, started_at, at, .. } = ended;
         let is_new = |note: &String| note.starts_with(limits::KILLED) || note.starts_with(ENDED_EARLY);
-        if let Some(text) = self.dir(key).note().filter(is_new) {
+        let unsynced = Workspace::shared(self.config.attempts(), None).unsynced_note(key);
+        if let Some(text) = unsynced.or_else(|| self.dir(key).note().filter(is_new)) {
             self.say(BackendEvent::Note { key, text });
         }
         // Podman and Docker report their own failures as 125 or 126.

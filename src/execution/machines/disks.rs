@@ -9,9 +9,11 @@ use starling_backend::machine_counters::{MachineCounters, STALE_AFTER};
 use starling_base::share::WHOLE_SHARE;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{Bytes, CompactCollect, CompactSort, Instant, JobId, Span, lock};
+use starling_data::{Error, Hold};
 use starling_local::images::{IMAGES_MAX, is_reportable};
 use starling_model::report::Item;
 use starling_os::clock;
+use starling_protocol::api::AttemptKey;
 use starling_protocol::disks::{DiskRequest, DiskState, MachineStorage, NodeDisk};
 use starling_supervisor::job_cache::is_folder_name;
 use tokio::sync::watch;
@@ -35,6 +37,7 @@ pub struct Disks {
     told: watch::Sender<Vec<NodeDisk>>,
     /// By ticket, with the machines that are asked.
     requests: BTreeMap<u64, (DiskRequest, BTreeSet<MachineId>)>,
+    pub unsynced: super::unsynced::UnsyncedRequests,
     /// Until when each job avoids the machines that lacked one of its volumes.
     unmounted: BTreeMap<(MachineId, JobId), Instant>,
 }
@@ -162,6 +165,10 @@ impl AgentDisks for Keeper {
             Some((nodes.member(id)?.name.clone(), counters.clone()))
         });
         fresh.collect()
+    }
+
+    async fn fetch_unsynced(&self, key: AttemptKey, nodes: &str) -> Result<Vec<(Option<u32>, Hold)>, Error> {
+        super::unsynced::fetch(self, key, nodes).await
     }
 
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage> {

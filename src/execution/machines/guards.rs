@@ -193,8 +193,12 @@ impl RemoteAttempts for Keeper {
         lock(&self.state).attempts.get(&key).is_some_and(|attempt| !attempt.is_closed)
     }
 
-    /// A rank writes with its own token. An agent reads with its credential what its ranks and prefetches need.
+    /// A rank writes with its own token. An agent reads with its credential what its ranks and prefetches need, and
+    /// writes with it only while it is asked for unsynced files.
     fn authorize(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
+        if writes && super::unsynced::is_asked(&lock(&self.state).nodes, &hash(token)) {
+            return Some(self.files.trees.get()?.named_output_limits());
+        }
         if writes {
             let (ranks, _) = self.plan(attempt_keys::parse_key(token.rsplit_once('.')?.0)?)?;
             let key =

@@ -31,6 +31,7 @@ pub(crate) mod stand_in;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod unsynced;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_backend::machine_counters::MachineCounters;
-use starling_base::{PeerName, TraceId, WallTime};
+use starling_base::{PeerName, TraceId, TreeId, WallTime};
 use starling_model::drivers::Versions;
 use starling_model::files::{CheckpointId, DatasetUse, Tree};
 use starling_model::report::Item;
@@ -39,6 +39,9 @@ pub const HELLO_BYTES_MAX: u32 = 4 << 10;
 pub const MESSAGE_BYTES_MAX: u32 = 16 << 20;
 /// The endings of a rank's log files.
 pub const STREAMS: [&str; 2] = ["out", "err"];
+
+/// The trees of unsynced files that an agent has sent, each with its rank, or why it could not.
+pub type SentUnsynced = Result<Vec<(u32, TreeId)>, String>;
 
 /// An attempt, and the number of one of its ranks.
 pub type RankId = (AttemptKey, u32);
@@ -138,6 +141,9 @@ pub struct Wanted {
     /// By ticket. Each is carried out once.
     #[serde(default)]
     pub disk_requests: BTreeMap<u64, DiskRequest>,
+    /// The attempts whose unsynced files it is to send, by ticket.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unsynced_requests: BTreeMap<u64, AttemptKey>,
     pub has_users: bool,
     pub is_cordoned: bool,
     /// None if the cluster has no schedule of caps.
@@ -196,6 +202,9 @@ pub struct Report {
     pub disk: Option<DiskState>,
     #[serde(default)]
     pub disk_answers: BTreeMap<u64, MachineStorage>,
+    /// By ticket. None from an older agent, which keeps no unsynced files.
+    #[serde(default)]
+    pub unsynced_answers: Option<BTreeMap<u64, SentUnsynced>>,
     #[serde(default)]
     pub images: Vec<Item>,
     pub is_leaving: bool,

@@ -172,6 +172,7 @@ impl Session {
         let mut wanted = Wanted {
             prefetches: prefetches.map(|(ticket, (what, _))| (*ticket, what.clone())).compact_collect(),
             disk_requests: nodes.disks.requests_for(&self.id),
+            unsynced_requests: nodes.disks.unsynced.of(&self.id),
             has_users: nodes.has_users,
             power_cap: nodes.power_cap,
             is_cordoned: nodes.restrictions.cordoned.contains_key(&nodes.member(&self.id)?.name),

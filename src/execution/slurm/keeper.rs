@@ -755,6 +755,13 @@ impl Keeper {
             return;
         }
         drop(all);
+        // Unless Slurm has seen the job end, its node may have failed with writes that never reached the shared folder.
+        if why != UNSEEN
+            && let Err(error) = starling_supervisor::synced::doubt(&self.dir(key))
+        {
+            // It is tried again at the next look.
+            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record how an attempt ended");
+        }
         let outcome = told.map_or_else(|| Outcome::Stopped(why.to_owned()), guard::stopped_by);
         self.guess_end(key, self.unrecorded_end(key, outcome));
     }

@@ -43,6 +43,41 @@ fn a_lost_node_decides_for_its_gang_and_the_other_results_stay() {
 }
 
 #[test]
+fn files_are_unsynced_only_if_their_node_may_have_failed_before_their_guard_synced_them() {
+    use NativeState::{NodeFail, OutOfMemory, Pending, Timeout};
+    for (state, restarts, has_note, is_unsynced) in [
+        (NodeFail, 0, false, true),
+        (Pending, 1, false, true),
+        (NodeFail, 0, true, false),
+        (Timeout, 0, false, false),
+        (OutOfMemory, 0, false, false),
+    ] {
+        let desk = Desk::new();
+        let dir = desk.running(1);
+        let workspace =
+            starling_supervisor::workspace::Workspace::shared(desk.keeper.config.attempts(), None);
+        fs::create_dir_all(workspace.files(key(1))).expect("a folder");
+        if has_note {
+            fs::write(dir.file("synced"), "").expect("writes");
+        }
+        if is_unsynced || has_note {
+            // Its lease is over.
+            let mut all = lock(&desk.keeper.live);
+            let live = all.get_mut(&key(1)).expect("it is open");
+            live.hold = RemoteLease::new(live.hold.binding, Instant(0));
+            live.hold.fence("long ago", Instant(0));
+        }
+        desk.list(&[NativeJob { restarts, ..job(1, state) }]);
+        let events = desk.events();
+        assert!(matches!(events.last(), Some(BackendEvent::Ended { .. })), "{events:?}");
+        let tells =
+            |event: &_| matches!(event, BackendEvent::Note { text, .. } if text.contains("--unsynced"));
+        assert_eq!(events.iter().any(tells), is_unsynced, "{events:?}");
+        assert_eq!(workspace.is_unsynced(key(1)), is_unsynced, "{state:?}");
+    }
+}
+
+#[test]
 fn a_guard_that_fails_after_it_took_the_token_is_quoted() {
     let desk = Desk::new();
     let dir = desk.running(1);

@@ -191,6 +191,9 @@ fn add_guard_settings(env: &mut Env, spec: &JobSpec) {
     if sbatch::batch_script(&spec.run).is_some() || sbatch::Script::of(&spec.run).is_some() {
         reserved::NOTIFY_ALL.set(env, &());
     }
+    if let Some(files) = spec.files.as_ref().filter(|files| !files.outputs.is_empty()) {
+        set(env, crate::guard::last_sync::OUTPUTS_VARIABLE, serde_json::json!(files.outputs));
+    }
 }
 
 /// Adds a warning that the guard writes to the job's log and to the attempt's note.

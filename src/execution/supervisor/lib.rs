@@ -4,6 +4,7 @@
 //!   snapshots (`checkpoints.rs`) and samples (`sampler/`). Without a shared disk, `courier/` moves files over
 //!   `channel.rs`, and `gang_restore.rs` passes a checkpoint from node to node.
 //! - A backend instructs it through `files.rs`, the attempt's folder, and on other machines also through `guard/remote.rs`.
+//! - `synced.rs` says whether the files that an attempt has left can be trusted after a restart of its machine.
 //! - What a job sees: `environment.rs`, `workspace.rs`, `container.rs`, `gpus/`, `limits/`, `job_cache/` and `secrets/`. In
 //!   `isolation/`, `policy.rs` decides what `mounts.rs` and `ruleset.rs` enforce.
 //! - Ways in and out: `inside/` for shells, `replica/` for requests to services, and `connections.rs` to other jobs.
@@ -45,5 +46,6 @@ mod scripts;
 pub mod secrets;
 pub mod site_variables;
 pub mod status;
+pub mod synced;
 pub mod unpausable;
 pub mod workspace;

@@ -4,7 +4,7 @@
 //! work/ATTEMPT/files/          where the program runs; all ranks share it
 //! work/ATTEMPT/code.manifest   the code as it was checked out, to tell new files from old ones
 //! work/ATTEMPT/image           the image that ran there, if any
-//! work/ATTEMPT/disposable      renamed to `keep` if its last snapshot could not be taken
+//! work/ATTEMPT/disposable      renamed to `keep` if its last snapshot could not be taken, or to `unsynced`
 //! work/ATTEMPT/restored.json   what an attempt that resumes was given
 //! checkpoints/ATTEMPT/         its checkpoint folder and [`Spool`], with the same `image` and markers
 //! ```
@@ -15,6 +15,7 @@ pub mod folder;
 mod kept;
 pub mod selection;
 pub mod unsaved;
+mod unsynced;
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -29,7 +30,7 @@ use starling_base::{CompactCollect, CompactSort, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_model::JobSpec;
 use starling_os::shared_folder::{self, ENTER};
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Settings, Spool};
 
@@ -39,9 +40,10 @@ use crate::container::{self, RECLAIM_TIME_MAX};
 use crate::files::{AttemptDir, optional, read_json, write_json};
 use crate::isolation::{Isolation, OutputPermit, real};
 
+const WORK: &str = "work";
 const FILES: &str = "files";
-const MANIFEST: &str = "code.manifest";
-const RESTORED: &str = "restored.json";
+pub(crate) const MANIFEST: &str = "code.manifest";
+pub(crate) const RESTORED: &str = "restored.json";
 const IMAGE: &str = "image";
 const DISPOSABLE: &str = "disposable";
 const KEEP: &str = "keep";
@@ -69,7 +71,7 @@ impl Workspace {
     /// For a backend whose nodes see its folder of attempts. Working folders lie beside that folder.
     pub fn shared(attempts: PathBuf, container_runtime: Option<PathBuf>) -> Self {
         Self {
-            root: attempts.with_file_name("work"),
+            root: attempts.with_file_name(WORK),
             attempts,
             shared: true,
             container_runtime: container_runtime.map(|path| ContainerRuntime::new(Some(path), Vec::new())),
@@ -357,7 +359,7 @@ impl Workspace {
 
     /// Removes the scratch files, logs and kept folders of an attempt, if the backend has forgotten it.
     pub async fn erase(&self, key: AttemptKey) {
-        let attempt = self.attempt(key);
+        let (attempt, this) = (self.attempt(key), self.clone());
         let is_forgotten = blocking(move || {
             let dirs = attempt.forgotten().map(|_| attempt.with_nodes()).unwrap_or_default();
             for folder in dirs.iter().flat_map(|dir| [dir.run(), dir.logs()]) {
@@ -365,7 +367,7 @@ impl Workspace {
                     tracing::warn!(%key, "{}", failed("remove", &folder, &error));
                 }
             }
-            Ok(!dirs.is_empty())
+            Ok(!dirs.is_empty() || attempt.is_absent() && this.has_unsynced_files(key))
         });
         if is_forgotten.await.unwrap_or(false) {
             let spool = self.spool(key);
@@ -388,9 +390,15 @@ impl Workspace {
     async fn stale_in(&self, root: PathBuf) -> Vec<AttemptKey> {
         let this = self.clone();
         let stale = blocking(move || {
-            let is_stale = |key: &AttemptKey| match root.join(key.to_string()).join(KEEP).exists() {
-                true => this.attempt(*key).is_absent(),
-                false => this.attempt(*key).forgotten().is_some(),
+            let is_stale = |key: &AttemptKey| {
+                let folder = root.join(key.to_string());
+                if unsynced::is_set_aside(&folder) {
+                    unsynced::has_expired(&folder, clock::wall())
+                } else if folder.join(KEEP).exists() {
+                    this.attempt(*key).is_absent()
+                } else {
+                    this.attempt(*key).forgotten().is_some()
+                }
             };
             Ok(keys_in(&root).filter(is_stale).collect())
         });
@@ -408,7 +416,8 @@ fn keys_in(root: &Path) -> impl Iterator<Item = AttemptKey> + use<> {
 }
 
 async fn is_disposable(home: PathBuf) -> bool {
-    blocking(move || Ok(home.exists() && !home.join(KEEP).exists())).await.unwrap_or(false)
+    let is_disposable = move || home.exists() && !home.join(KEEP).exists() && !unsynced::is_set_aside(&home);
+    blocking(move || Ok(is_disposable())).await.unwrap_or(false)
 }
 
 fn remove_all(path: &Path) -> io::Result<()> {

@@ -63,7 +63,9 @@ pub use pool::*;
 pub use queue::*;
 pub use recovery::*;
 pub use reservations::*;
-pub use result::{LayerDocument, LiveFilesRequest, ResultDocument};
+pub use result::{
+    LayerDocument, LiveFilesRequest, ResultDocument, UnsyncedFiles, UnsyncedRequest, UnsyncedTree,
+};
 use schemars::JsonSchema;
 pub use secrets::{SecretBody, SecretDocument, SecretKeyDocument, SecretList, SecretRemoval};
 use serde::{Deserialize, Serialize};

@@ -2,6 +2,7 @@
 
 mod layers;
 mod running;
+mod unsynced;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,6 +61,9 @@ impl Fetched {
 
 /// `starling get ID [DIR]`
 pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
+    if args.unsynced {
+        return Box::pin(unsynced::get(asking, args)).await;
+    }
     let job = match args.from_checkpoint {
         // A checkpoint's name holds only within one job.
         Some(_) => asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?,
@@ -244,6 +248,12 @@ async fn fetch(
         say!(
             "starling: warning: job {id} did not succeed, so {folders} may hold an unfinished save{}",
             other.unwrap_or_default()
+        );
+    }
+    if job.is_incomplete() && job.attempts.iter().any(unsynced::was_lost) {
+        say!(
+            "starling: if a lost attempt's machine has restarted, `starling get {} --unsynced` fetches what is left there",
+            job.id.short()
         );
     }
     let harmless = job

@@ -263,6 +263,16 @@ pub trait PeerHandle: Send + Sync + 'static {
     ) -> Result<starling_model::files::Tree, String> {
         Err("this peer cannot read the folder of a running job".into())
     }
+    /// Makes the files readable that an attempt had not synced when its machine failed, or says why it cannot. Each tree
+    /// comes with its rank, if the ranks had folders of their own. `nodes` is where the attempt ran.
+    #[doc(hidden)]
+    async fn serve_unsynced_files(
+        &self,
+        _key: AttemptKey,
+        _nodes: &str,
+    ) -> Result<Vec<(Option<u32>, starling_data::Hold)>, String> {
+        Ok(Vec::new())
+    }
     /// Whether the operator lets users into the jobs of this cluster.
     #[doc(hidden)]
     fn is_interactive(&self) -> bool {

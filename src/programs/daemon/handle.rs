@@ -370,6 +370,16 @@ impl PeerHandle for DaemonHandle {
         stored.await.map_err(|error| error.message)
     }
 
+    async fn serve_unsynced_files(
+        &self,
+        key: AttemptKey,
+        nodes: &str,
+    ) -> Result<Vec<(Option<u32>, starling_data::Hold)>, String> {
+        let (backend, store) = (self.parts.backend.clone(), self.parts.data.store());
+        let served = starling_backend::job_files::serve_unsynced_files(backend, store, key, nodes);
+        served.await.map_err(|error| error.message)
+    }
+
     fn is_interactive(&self) -> bool {
         self.parts.is_interactive
     }

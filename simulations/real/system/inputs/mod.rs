@@ -169,6 +169,7 @@ impl Scene {
                 out => Err((0, out.err)),
             },
             Way::LiveFiles => post(json!({ "paths": ["file"] })),
+            Way::UnsyncedFiles => post(json!({ "attempt": 1 })),
             Way::Download => {
                 match self.post(
                     &self.bob,

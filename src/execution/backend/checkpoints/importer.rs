@@ -41,7 +41,7 @@ pub(super) struct Hashing {
     pub ended: CancellationToken,
 }
 
-pub(super) struct Importer {
+pub(crate) struct Importer {
     key: AttemptKey,
     workspace: Workspace,
     trees: Arc<dyn Trees>,
@@ -124,7 +124,7 @@ impl Importer {
     }
 
     /// Hands out the snapshot that is being stored, once enough of it is hashed to send that ahead.
-    pub fn take_hashing(&mut self) -> Option<Hashing> {
+    pub(super) fn take_hashing(&mut self) -> Option<Hashing> {
         self.hashing.take_if(|hashing| hashing.ended.is_cancelled());
         self.hashing.take_if(|hashing| hashing.files.is_worth_sending())
     }
@@ -216,8 +216,17 @@ impl Importer {
         Step::Idle
     }
 
+    /// A snapshot in such a spool is whole, but nothing could tell any more which outputs it lacks.
+    async fn is_unsynced(&self) -> bool {
+        let (workspace, key) = (self.workspace.clone(), self.key);
+        blocking(move || Ok(workspace.is_unsynced(key))).await.unwrap_or(true)
+    }
+
     /// Begins to store the next snapshot. Returns false if there is none.
     async fn begin_next(&mut self, finishing: bool) -> bool {
+        if finishing && !self.took_last && self.is_unsynced().await {
+            return false;
+        }
         if finishing && !std::mem::replace(&mut self.took_last, true) {
             self.workspace.reclaim(self.key).await;
             self.workspace.reclaim_spool(self.key).await;
@@ -232,6 +241,7 @@ impl Importer {
         }
         let after = self.done;
         match self.spool(move |spool| spool.next(after)).await {
+            Ok(Some(_)) if self.is_unsynced().await => return false,
             Ok(Some(spooled)) => self.step = self.store(spooled),
             Ok(None) => {
                 // The spool can be read again.

@@ -23,7 +23,8 @@ use starling_supervisor::workspace::Workspace;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::importer::{Hashing, Importer};
+use self::importer::Hashing;
+pub(crate) use self::importer::Importer;
 use crate::Backend;
 use crate::job_files::{CoreLink, Trees};
 

@@ -98,6 +98,56 @@ async fn a_later_attempt_makes_up_only_for_the_files_that_it_writes_anew() {
 }
 
 #[tokio::test]
+async fn unsynced_files_become_neither_checkpoint_nor_outputs_but_stay_until_the_job_is_deleted() {
+    let mut desk = Desk::new(true);
+    let spec = keeping(job(desk.code().await, &[]), "saves");
+    let folder = desk.run_in(1, &spec).await;
+    let workspace = desk.backend.workspace.clone();
+    write(&folder.join("saves/1"), "torn");
+    write(&folder.join("out"), "torn");
+    workspace.spool(key(1)).note_exit(0, Exit { ranks: 1, ending: Ending::Succeeded }).expect("noted");
+    starling_supervisor::synced::doubt(&workspace.attempt(key(1))).expect("noted");
+
+    let mut importer = crate::checkpoints::Importer::new(key(1), workspace.clone(), desk.service.clone());
+    assert!(importer.poll(&Default::default(), true).await.finished, "no last snapshot is being stored");
+    let outputs = desk.collect(1, &spec, &[]).await;
+    assert_eq!((outputs.tree, outputs.shortfall), (None, Some(Shortfall::Lost)));
+
+    desk.files.command(BackendCommand::Forget { key: key(1) }).await;
+    workspace.attempt(key(1)).forget().expect("forgotten");
+    workspace.remove(key(1)).await;
+    // Newer attempts have taken the place of its logs.
+    fs::remove_dir_all(workspace.attempt(key(1)).path()).expect("removed");
+    workspace.sweep().await;
+    let served = serve_unsynced_files(desk.backend.clone(), &desk.service.store, key(1), "").await;
+    let left = desk.content(collect::describe(&served.expect("served")[0].1)).await;
+    assert!(
+        left.contains(&"files/out=torn".into()) && left.contains(&"files/saves/1=torn".into()),
+        "{left:?}"
+    );
+    workspace.erase(key(1)).await;
+    assert!(!folder.exists());
+}
+
+#[tokio::test]
+async fn an_emptied_output_in_the_users_folder_spoils_the_result_of_a_job_that_resumes() {
+    for (content, shortfall) in [("whole", Shortfall::Lost), ("", Shortfall::Dropped)] {
+        let mut desk = Desk::new(true);
+        let own = desk.folder.path().join("own");
+        write(&own.join("out/part"), content);
+        let mut spec = keeping(job(None, &["out"]), "saves");
+        spec.workdir = Some(own.display().to_string());
+        desk.run(1, &spec).await;
+        let attempt = desk.backend.workspace.attempt(key(1));
+        let started = starling_supervisor::files::Started { at: Default::default(), nodes: None };
+        attempt.write_started(&started).expect("written");
+        starling_supervisor::synced::doubt(&attempt).expect("noted");
+        let outputs = desk.collect(1, &spec, &[]).await;
+        assert_eq!((outputs.tree, outputs.shortfall), (None, Some(shortfall)));
+    }
+}
+
+#[tokio::test]
 async fn a_log_that_was_begun_again_for_want_of_the_earlier_outputs_is_reported() {
     let mut desk = Desk::new(true);
     let spec = keeping(job(None, &["log"]), "saves");

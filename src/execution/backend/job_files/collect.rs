@@ -21,7 +21,7 @@ use starling_supervisor::workspace::selection::{
 };
 use starling_supervisor::workspace::{RestoredTrees, Workspace, blocking};
 
-use super::JobFiles;
+use super::{JobFiles, unsynced};
 use crate::Backend;
 
 /// Outputs that were left behind are hashed again at this try, and then each time that the number has doubled.
@@ -146,18 +146,24 @@ impl JobFiles {
     ) -> Result<(), Error> {
         let (backend, here, job) = (self.backend.clone(), workspace.clone(), spec.clone());
         let limits = (self.trees.named_output_limits(), self.trees.output_limits());
-        let selection = blocking(move || {
-            select(&|| backend.job_user(&job).is_some(), &here, key, &job, declared(&job), limits)
+        let (selection, loss) = blocking(move || {
+            let selection =
+                select(&|| backend.job_user(&job).is_some(), &here, key, &job, declared(&job), limits);
+            let loss = unsynced::loss(&here, key, &job, &selection);
+            Ok((selection, loss))
         })
         .await?;
-        let Some(mut selection) = selection else {
+        if let Some((shortfall, why)) = loss {
+            found.report.lacks(shortfall, &why);
+            return Ok(());
+        }
+        let Some(mut selection) = selection? else {
             found.folder_is_gone(key);
             return Ok(());
         };
         selection.with_times = self.trees.keeps_times();
         let folder = selection.folder.display().to_string();
-        if selection.paths.is_empty() && selection.code.is_none() {
-            // The folder is the user's own, so nothing tells this job's files from those of others.
+        if selection.is_undecidable() {
             found.report.note = Some(format!(
                 "it ran in place, so its files are at the cluster that ran it, in the folder {folder}"
             ));

@@ -1,7 +1,7 @@
 //! Deletes what ended attempts have left on the store's disk when that is low on space.
 //!
-//! Scratch folders go first, the oldest first, and then the download caches that no attempt has. Logs go last, the largest
-//! first, and only if the cluster would otherwise stay closed. All of it belongs to attempts that the core has let the
+//! Scratch folders go first, the oldest first, and then the download caches that no attempt has. Logs and unsynced folders
+//! go last, the largest first, and only if the cluster would otherwise stay closed. All of it belongs to attempts that the core has let the
 //! backend forget, so outputs and snapshots that are not stored yet are never touched.
 
 use std::cmp::Reverse;
@@ -27,7 +27,8 @@ const PAUSE_MAX: Span = Span::secs(60);
 enum Kind {
     Scratch,
     DownloadCache,
-    Logs,
+    /// Logs, and folders that were not synced.
+    Kept,
 }
 
 struct Leftover {
@@ -155,8 +156,9 @@ impl Garbage for Leftovers {
             if freed >= needed {
                 return freed;
             }
-            let logs = self.largest_first(Kind::Logs, self.of_attempts(AttemptDir::logs));
-            freed + self.delete_if_enough(logs.into_iter(), needed - freed)
+            let mut kept = self.of_attempts(AttemptDir::logs);
+            kept.extend(self.workspace.set_aside_folders());
+            freed + self.delete_if_enough(self.largest_first(Kind::Kept, kept).into_iter(), needed - freed)
         });
     }
 }

@@ -19,6 +19,7 @@ mod secrets;
 mod staging;
 #[cfg(test)]
 mod tests;
+mod unsynced;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -46,6 +47,7 @@ pub use self::disk::{DiskMeter, Measurement};
 use self::leftovers::Leftovers;
 use self::staging::Stage;
 pub use self::staging::run_in;
+pub use self::unsynced::serve_unsynced_files;
 use crate::Backend;
 use crate::checkpoints::CheckpointReporter;
 
@@ -248,6 +250,7 @@ impl JobFiles {
                 lock(&self.left).remove(&key);
                 self.checkpoints.forget(key);
                 self.datasets.forget(key);
+                self.set_aside_if_unsynced(key).await;
                 self.backend.command(command).await;
                 if let Some(workspace) = self.workspace.clone() {
                     self.spawn(&self.cancel, async move {

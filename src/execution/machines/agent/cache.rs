@@ -98,7 +98,7 @@ impl Cache {
         }
     }
 
-    fn peer(&self) -> Result<Remote, Error> {
+    pub fn peer(&self) -> Result<Remote, Error> {
         let membership = &self.membership;
         channel::connect(vec![membership.peer.clone()], &membership.certificate, &membership.credential())
     }

@@ -1,5 +1,7 @@
 //! Looks after an agent's disk as a peer does after its own, and tells the peer what it finds.
 
+mod unsynced;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,10 +18,11 @@ use starling_model::report::Item;
 use starling_os::task;
 use starling_protocol::disks::{DiskRequest, DiskState, MachineStorage};
 use starling_protocol::overrun::{LOW_DISK_ROOM, Overruns, Writer, home_remedy};
-use starling_supervisor::workspace::blocking;
+use starling_supervisor::workspace::{Workspace, blocking};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use self::unsynced::UnsyncedSender;
 use super::Event;
 use super::cache::Cache;
 use super::rank::attempt_of;
@@ -56,6 +59,7 @@ pub struct Disk {
     garbage_bytes: AtomicU64,
     verifying: tokio::sync::Mutex<()>,
     boot: u32,
+    pub unsynced: Arc<UnsyncedSender>,
     events: mpsc::UnboundedSender<Event>,
 }
 
@@ -63,6 +67,7 @@ impl Disk {
     /// `place` is `CLUSTER/NODE`.
     pub(super) async fn start(
         files: Arc<JobFiles>,
+        workspace: Workspace,
         cache: Arc<Cache>,
         datasets: Vec<DatasetConfig>,
         place: String,
@@ -70,6 +75,7 @@ impl Disk {
     ) -> Arc<Self> {
         let (found, answers, unverified, garbage_bytes, verifying) = Default::default();
         let this = Arc::new(Self {
+            unsynced: Arc::new(UnsyncedSender::new(workspace, cache.clone(), events.clone())),
             files,
             cache,
             found,
@@ -95,6 +101,7 @@ impl Disk {
     pub fn describe(&self, report: &mut Report) {
         let Findings { state, datasets } = self.found.borrow().clone();
         report.disk = Some(state);
+        self.unsynced.describe(report);
         report.hardware.iter_mut().for_each(|hardware| hardware.datasets.clone_from(&datasets));
         report.disk_answers = lock(&self.answers)
             .iter()

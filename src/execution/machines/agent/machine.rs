@@ -138,7 +138,9 @@ impl Machine {
                 core.report(event).await;
             }
         });
-        let disk = Disk::start(files.clone(), cache.clone(), config.datasets.clone(), place, events).await;
+        let datasets = config.datasets.clone();
+        let disk =
+            Disk::start(files.clone(), workspace.clone(), cache.clone(), datasets, place, events).await;
         let (warnings, disk_reserve) = (found.warnings, config.limits.disk_reserve);
         let offered = (options.cpus, options.memory);
         Ok(Self {

@@ -100,6 +100,7 @@ impl Ranks {
     pub fn want(&mut self, wanted: Wanted) {
         let (old, machine) = (self.wanted.take().unwrap_or_default(), &self.machine);
         machine.disk.want(&wanted.disk_requests);
+        machine.disk.unsynced.want(&wanted.unsynced_requests);
         for order in self.orders.drain(..) {
             machine.files.set_tenant(local_key(order.id), &order.work.spec.tenant);
             let rank = self.all.entry(local_key(order.id)).or_default();

@@ -10,6 +10,7 @@ use starling_supervisor::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOT
 use starling_supervisor::dataset_stream::ENDED_EARLY;
 use starling_supervisor::files::{Ended, Stop};
 use starling_supervisor::guard::BY_SCHEDULER;
+use starling_supervisor::workspace::Workspace;
 
 use super::folders::{lives, may_run};
 use super::{CANCEL_AFTER, Keeper, UNSEEN};
@@ -71,12 +72,16 @@ impl Keeper {
     }
 
     /// Passes on what the guard has noted at the end: the site's time limit as the cause, or an unfinished stream.
+    /// Also says that the attempt's files were not synced.
     pub(super) fn say_last_note(&self, key: AttemptKey, outcome: &Outcome) {
         let is_limit =
             |note: &str| *outcome == Outcome::TimedOut && StopCause::of(note) == StopCause::SiteLimit;
         if let Some(text) =
             self.dir(key).note().filter(|note| is_limit(note) || note.starts_with(ENDED_EARLY))
         {
+            self.out.say(BackendEvent::Note { key, text });
+        }
+        if let Some(text) = Workspace::shared(self.config.attempts(), None).unsynced_note(key) {
             self.out.say(BackendEvent::Note { key, text });
         }
     }

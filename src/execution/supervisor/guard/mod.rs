@@ -15,6 +15,7 @@ mod deadline;
 mod forwarder;
 mod group_addresses;
 pub mod init;
+pub(crate) mod last_sync;
 mod leader;
 pub(crate) mod lease_pause;
 pub mod logs;
@@ -196,6 +197,7 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
         let has_failed = matches!(outcome, Outcome::Exited(1..) | Outcome::Signaled(_));
         sampler.finish(has_failed, !guard.has_lost_contact(&outcome));
     }
+    guard.sync_files();
     if let Some(ended) = guard.close(outcome) {
         guard.send_files(&ended);
     }
@@ -261,8 +263,10 @@ struct Guard {
     /// The scheduler was asked for the same warning that the guard gave by its own clock, and is still to give it.
     echo_due: bool,
     asker: Option<Asker>,
-    signals: Option<Signals>,
-    /// The scheduler has sent SIGTERM.
+    signals: Signals,
+    /// The process that has started it.
+    parent: Option<Pid>,
+    /// The scheduler, or the machine's shutdown, has sent SIGTERM.
     terminated: bool,
     site: site_stops::SiteStops,
     containers: container_watch::ContainerWatch,
@@ -276,6 +280,7 @@ struct Guard {
     /// What is masked in the output of a job with secrets.
     masked: Option<std::sync::Arc<mask::Patterns>>,
     sampler: Option<Sampler>,
+    syncer: Option<last_sync::Syncer>,
     _lock: Option<File>,
 }
 
@@ -292,7 +297,7 @@ impl Guard {
         let here = spec.grace.filter(|_| spec.remote.is_none());
         let deadline = here.map(|grace| Deadline::new(grace, notice_of(&spec), spec.renewed_at));
         let asker = spec.remote.as_ref().map(|r| Asker::new(spec.key, r.clone(), dir.clone()));
-        let signals = spec.is_scheduled().then(Signals::new).transpose()?;
+        let signals = if spec.is_scheduled() { Signals::new() } else { Signals::of([Signal::TERM]) }?;
         let name = crate::cgroup::name_of(&spec);
         let cgroup = Limits::cgroup(&spec).or_else(|| spec.cgroup.then(|| Cgroup::create(&name)).flatten());
         let transfers = optional(read_json(&dir.file(courier::TRANSFERS)))?;
@@ -323,6 +328,7 @@ impl Guard {
             echo_due: false,
             asker,
             signals,
+            parent: rustix::process::getppid(),
             terminated: false,
             site: Default::default(),
             containers: Default::default(),
@@ -333,6 +339,7 @@ impl Guard {
             secrets: Default::default(),
             masked: None,
             sampler: None,
+            syncer: None,
             _lock: lock,
         };
         Ok(guard)
@@ -467,6 +474,7 @@ impl Guard {
             .map_err(|e| format!("the supervisor cannot start its monitor thread: {e}"))?;
         self.sampler = Sampler::new(&self.spec, &self.dir, self.monitor.clone(), self.pauses.clone());
         self.serve_pauses(own).map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
+        self.start_syncer().map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
         self.sandbox.start()?;
         let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
         let mut output = self.open_output_files(latest.min(clock::now() + EXEC_TIME_MAX));
@@ -551,7 +559,7 @@ impl Guard {
                 }
                 None => {}
             }
-            if clock::now() >= until || self.signals.as_mut().is_some_and(|s| !s.take().is_empty()) {
+            if clock::now() >= until || !self.signals.take().is_empty() {
                 let why = self.asker.as_ref().map(Asker::trouble).unwrap_or_default();
                 return Err(format!("the supervisor cannot reach its peer from this node: {why}"));
             }
@@ -574,7 +582,7 @@ impl Guard {
             if answer.is_some_and(|a| a.stop.is_some()) || self.dir.stop().is_ok_and(|s| s.is_some()) {
                 return Err("the attempt was stopped before the job started".into());
             }
-            if clock::now() >= until || self.signals.as_mut().is_some_and(|s| !s.take().is_empty()) {
+            if clock::now() >= until || !self.signals.take().is_empty() {
                 let why = self.asker.as_ref().map(Asker::trouble).unwrap_or_default();
                 return Err(format!("the supervisor cannot reach its peer from this node: {why}"));
             }
@@ -623,7 +631,7 @@ impl Guard {
 
     /// What the scheduler wants: its SIGTERM is an order, other signals are the user's.
     fn read_signals(&mut self, now: Instant) {
-        for signal in self.signals.as_mut().map(Signals::take).unwrap_or_default() {
+        for signal in self.signals.take() {
             if signal == Signal::TERM {
                 self.terminate(now);
             } else if self.spec.notice_signal == Some(signal.as_raw()) {
@@ -642,10 +650,10 @@ impl Guard {
     /// A scheduler signals every process of a job, one after another: a program that ends of it may be seen here
     /// before the guard's own signal comes, and did not end by itself.
     fn hear_scheduler(&mut self, outcome: &Outcome) {
-        if self.signals.is_none() {
-            return;
-        }
         let patience = match outcome {
+            Outcome::Signaled(15) | Outcome::Exited(143) if !self.spec.is_scheduled() => Span::millis(100),
+            // A shutdown signals the guard before its programs, which are younger.
+            _ if !self.spec.is_scheduled() => Span::ZERO,
             Outcome::Signaled(9 | 15) | Outcome::Exited(137 | 143) => Span::millis(300),
             // It may have caught the signal and saved its progress; every success waits this long.
             Outcome::Exited(0) => Span::millis(30),
@@ -758,7 +766,7 @@ impl Guard {
         let pidfds: Vec<OwnedFd> = self.ranks.iter().filter_map(Rank::pidfd).collect();
         let streams = self.ranks.iter().flat_map(|r| &r.streams).filter_map(Stream::awaited);
         let own = [self.timer.as_fd(), self.wake.as_fd()].into_iter().chain(pidfds.iter().map(AsFd::as_fd));
-        let own = own.chain(self.signals.iter().flat_map(Signals::fds));
+        let own = own.chain(self.signals.fds());
         let own = own.chain(self.asker.iter().filter_map(Asker::fd));
         let own = own.chain(self.memory_alarm.iter().filter_map(MemoryAlarm::fd));
         let mut fds: Vec<PollFd<'_>> =

@@ -22,7 +22,7 @@ use crate::files::{AttemptDir, GuardSpec, RankSpec, read_json, write_json_unsync
 /// The role of the step that creates the files.
 pub(super) const ROLE: &str = "output-files";
 /// The file in the attempt's folder that lists each pattern with the name that it was given.
-const NAMES: &str = "output-files";
+pub(super) const NAMES: &str = "output-files";
 /// More than the step's answer can have.
 const ANSWER_BYTES_MAX: u64 = 32 << 10;
 
@@ -132,6 +132,12 @@ impl Guard {
         step.wait(latest)?;
         serde_json::from_reader(File::from(step.stdout).take(ANSWER_BYTES_MAX)).map_err(|e| e.to_string())
     }
+}
+
+/// The names that the output files were given, as far as they lie in the working folder. Blocks.
+pub(super) fn names(dir: &AttemptDir) -> Vec<PathBuf> {
+    let names: Vec<(PathBuf, String)> = read_json(&dir.file(NAMES)).unwrap_or_default();
+    names.iter().filter_map(|(_, name)| output_path(name).ok()).map(PathBuf::from).collect()
 }
 
 /// The paths of a job's outputs, with the patterns of its output files replaced by the names that they were given. Blocks.

@@ -1,4 +1,4 @@
-//! Receives the signals that a cluster's scheduler or its users send to a guard running on one of the cluster's nodes.
+//! Receives the signals that a guard gets from its cluster's scheduler, that scheduler's users, or a machine's shutdown.
 
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -22,8 +22,13 @@ impl Signals {
 
     /// The same, with one more signal.
     pub fn with(more: Option<Signal>) -> std::io::Result<Self> {
+        Self::of(CAUGHT.into_iter().chain(more))
+    }
+
+    /// Begins to catch only these.
+    pub fn of(signals: impl IntoIterator<Item = Signal>) -> std::io::Result<Self> {
         let mut caught = Vec::new();
-        for signal in CAUGHT.into_iter().chain(more) {
+        for signal in signals {
             let (reader, writer) = UnixStream::pair()?;
             reader.set_nonblocking(true)?;
             signal_hook::low_level::pipe::register(signal.as_raw(), writer)?;

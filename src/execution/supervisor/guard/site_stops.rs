@@ -1,4 +1,4 @@
-//! Handles the stops that a site decides: preemption, its time limit, and a requeue.
+//! Handles the stops that a site decides: preemption, its time limit, a requeue, and a machine's shutdown.
 //!
 //! The guard asks Slurm itself, so that its report is right even if the peer is away until Slurm has forgotten the job.
 
@@ -24,6 +24,9 @@ use crate::files::AttemptDir;
 
 /// Why an attempt was stopped whose script has called the shim of `scontrol requeue`.
 pub(super) const SELF_REQUEUED: &str = "requeued by its script";
+/// Why an attempt was stopped whose guard got SIGTERM, although no scheduler runs it.
+const SHUT_DOWN: &str = "its supervisor was told to end, as at a shutdown";
+const SHUTDOWN_SIGNALS_WITHIN: Span = Span::millis(100);
 /// Does nothing until SIGTERM ends it.
 const CANARY: &str = "trap '' USR1 USR2 HUP INT QUIT; read -r line";
 /// Slurm signals a job's processes one after another.
@@ -182,9 +185,20 @@ impl Guard {
         self.spec.variable(REQUEUE_VARIABLE).is_some_and(|file| Path::new(file).symlink_metadata().is_ok())
     }
 
-    /// Obeys the scheduler's SIGTERM.
+    /// Ends the attempt in order, so that its files are synced and count after the machine's next start.
+    fn shut_down(&mut self, now: Instant) {
+        // A shutdown signals every process. The reaper dies of that, which a signal to this guard alone does not cause.
+        std::thread::sleep(SHUTDOWN_SIGNALS_WITHIN.to_std());
+        self.site.signalled_all = rustix::process::getppid() != self.parent;
+        self.stop(Outcome::Stopped(SHUT_DOWN.into()), NoticeAllowance::at_once(self.spec.notice), now);
+    }
+
+    /// Obeys the SIGTERM of the scheduler, or else of the machine.
     pub(super) fn terminate(&mut self, now: Instant) {
         self.terminated = true;
+        if !self.spec.is_scheduled() {
+            return self.shut_down(now);
+        }
         if let Some(out) = self.site.canary.as_ref().and_then(|canary| canary.stdout.as_ref()) {
             let has_died = || poll(&mut [PollFd::new(out, PollFlags::IN)], Some(&SIGNALS_WITHIN));
             self.site.signalled_all = rustix::io::retry_on_intr(has_died) == Ok(1);

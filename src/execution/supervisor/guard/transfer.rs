@@ -136,8 +136,7 @@ impl Guard {
 
     /// Whether the scheduler has sent SIGTERM at any time.
     fn told_to_end(&mut self) -> bool {
-        self.terminated |=
-            self.signals.as_mut().is_some_and(|signals| signals.take().contains(&Signal::TERM));
+        self.terminated |= self.signals.take().contains(&Signal::TERM);
         self.terminated
     }
 

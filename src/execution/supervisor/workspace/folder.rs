@@ -10,9 +10,10 @@ use starling_protocol::data::Restore;
 
 use super::selection::{declared, kept};
 use super::unsaved::OutputBaseline;
+use crate::attempt_keys::parse_key_of;
 use crate::container::ownership::give_to_image_user;
 use crate::isolation::real;
-use crate::workspace::{Workspace, blocking, failed, open_to_any_user};
+use crate::workspace::{FILES, WORK, Workspace, blocking, failed, open_to_any_user};
 
 /// A working folder that the peer may write to.
 #[derive(Clone)]
@@ -39,6 +40,13 @@ impl WorkingFolder {
         }
         Ok(())
     }
+}
+
+/// The folder above a working folder that was made for an attempt. None for any other folder.
+pub(crate) fn home_of(workdir: &Path) -> Option<&Path> {
+    let home = workdir.parent()?;
+    parse_key_of(home)?;
+    (workdir.ends_with(FILES) && home.parent()?.ends_with(WORK)).then_some(home)
 }
 
 impl Workspace {

@@ -14,6 +14,7 @@ use starling_protocol::api::AttemptKey;
 use crate::files::AttemptDir;
 use crate::guard::output_files;
 use crate::isolation::{OutputPermit, real};
+use crate::synced;
 use crate::workspace::Workspace;
 
 /// How many lost paths a note names, and in how many bytes each.
@@ -38,6 +39,8 @@ pub struct OutputSelection {
     pub paths: Vec<PathBuf>,
     /// The code as it was checked out there.
     pub code: Option<Manifest>,
+    /// Stands for the files that differ from the code, if a restart of the machine may have emptied the code's own.
+    pub written: Option<Vec<PathBuf>>,
     /// The folders that are kept as the checkpoint.
     pub kept: Vec<PathBuf>,
     /// The limit on all outputs,
@@ -63,6 +66,11 @@ pub struct SelectedOutputs {
 }
 
 impl OutputSelection {
+    /// Whether nothing tells this job's files from those of others, because the folder is the user's own.
+    pub fn is_undecidable(&self) -> bool {
+        self.paths.is_empty() && self.code.is_none() && self.written.is_none()
+    }
+
     fn base(&self) -> Option<&Manifest> {
         self.code.as_ref().filter(|_| self.paths.is_empty())
     }
@@ -74,6 +82,9 @@ impl OutputSelection {
         self.paths.iter().for_each(|path| starling_os::nfs::refresh_below(&self.folder, path));
         if !succeeded || self.paths.iter().all(|path| self.folder.join(path).exists()) {
             return;
+        }
+        if let Some(written) = &self.written {
+            return self.paths.extend_from_slice(written);
         }
         let everything = [PathBuf::from(".")];
         let new = self.code.as_ref().map_or(Outputs::Paths(&everything), Outputs::ChangedSince);
@@ -87,7 +98,10 @@ impl OutputSelection {
     /// Scans the outputs within other limits. Blocks.
     pub fn scan_within(&self, limits: Limits, unnamed: Limits) -> Result<Scan, Error> {
         let changed = |code| Outputs::ChangedSinceWithin(code, unnamed, &self.kept);
-        let outputs = self.base().map_or(Outputs::Paths(&self.paths), changed);
+        let outputs = match &self.written {
+            Some(written) if self.paths.is_empty() => Outputs::Paths(written),
+            _ => self.base().map_or(Outputs::Paths(&self.paths), changed),
+        };
         scan_permitted_outputs(
             &self.folder,
             outputs,
@@ -182,9 +196,15 @@ pub fn select(
     }
     // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
     let readable = if own || paths.is_empty() { Ok(None) } else { workspace.output_permit(spec) };
+    let code = workspace.code(key);
+    // The code and its manifest are not synced.
+    let is_code_doubtful = own && (!matches!(code, Ok(Some(_))) || synced::is_of_earlier_boot(&dir));
+    let written = if is_code_doubtful { synced::written(&dir) } else { None };
+    let needs_code = paths.is_empty() && written.is_none();
     Ok(Some(OutputSelection {
         folder,
-        code: workspace.code(key).or_else(|error| if paths.is_empty() { Err(error) } else { Ok(None) })?,
+        code: code.or_else(|error| if needs_code { Err(error) } else { Ok(None) })?,
+        written,
         paths: output_files::fill_in(&dir, &paths),
         kept: kept(spec),
         limits,

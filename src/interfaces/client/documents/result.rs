@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::TreeId;
 use starling_model::JobRecord;
+use starling_model::files::Tree;
 
 /// The trees that together hold a job's result.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -40,6 +41,42 @@ pub struct LayerDocument {
 pub struct LiveFilesRequest {
     /// Up to 64 files or folders, relative to the working folder.
     pub paths: Vec<String>,
+}
+
+/// The attempt whose unsynced files are wanted.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct UnsyncedRequest {
+    /// Its number.
+    pub attempt: u64,
+}
+
+/// The files that an attempt had not synced when its machine failed. Any of them may be empty, cut short or missing.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct UnsyncedFiles {
+    /// False while the cluster is still reading them. Repeat the request then.
+    pub is_ready: bool,
+    /// Empty if the cluster keeps no such files.
+    pub trees: Vec<UnsyncedTree>,
+}
+
+/// A tree with one folder of an attempt: `files`, `checkpoint`, or a snapshot that was waiting to be stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct UnsyncedTree {
+    /// The rank, where each has folders of its own.
+    pub rank: Option<u32>,
+    /// The tree.
+    pub tree: Tree,
+}
+
+impl UnsyncedTree {
+    /// One rank's tree, or that of all.
+    pub fn new(rank: Option<u32>, tree: Tree) -> Self {
+        Self { rank, tree }
+    }
 }
 
 impl ResultDocument {

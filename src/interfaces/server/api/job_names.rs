@@ -122,7 +122,7 @@ tokio::task_local! {
 pub(super) async fn around(request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let changes_job = match route.and_then(|route| route.strip_prefix("/v1/jobs/{id}")) {
-        None | Some("/live-files" | "/trees/{tree}/{action}") => false,
+        None | Some("/live-files" | "/unsynced-files" | "/trees/{tree}/{action}") => false,
         Some(action) => action == "/stream" || !request.method().is_safe(),
     };
     let answer = async {

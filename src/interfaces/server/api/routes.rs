@@ -13,7 +13,7 @@ use starling_peering::PeerHandle;
 use starling_protocol::census::{Census, CensusRequest};
 
 use super::backup::{bucket, restore, save};
-use super::files::{download, live, upload};
+use super::files::{download, live, unsynced, upload};
 use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
 use super::shapes::{Make, binary, either, event_stream, object, of, submission, submissions, text};
@@ -136,6 +136,10 @@ pub(crate) static ROUTES: &[Route] = &[
         takes of::<LiveFilesRequest>, gives 200 of::<Tree>).audited("files.read"),
     route!("POST" "/v1/local/jobs/{id}/live-files" Use "Copy files from a job that runs at this peer's cluster" &[], JSON, post(live::local),
         takes of::<LiveFilesRequest>, gives 200 of::<Tree>).audited("files.read").for_peers(),
+    route!("POST" "/v1/jobs/{id}/unsynced-files" Use "Offer for download the files that an attempt had not synced when its machine failed" &[], JSON, post(unsynced::offer),
+        takes of::<UnsyncedRequest>, gives 200 of::<UnsyncedFiles>).audited("files.read"),
+    route!("POST" "/v1/local/jobs/{id}/unsynced-files" Use "Offer the unsynced files of an attempt that ran at this peer's cluster" &[], JSON, post(unsynced::local),
+        takes of::<UnsyncedRequest>, gives 200 of::<UnsyncedFiles>).audited("files.read").for_peers(),
     route!("POST" "/v1/jobs/{id}/trees/{tree}/{action}" View "Download part of a job's file tree with the tree protocol" &[], BYTES, post(download::read),
         takes binary, gives 200 binary).audited("files.read"),
     route!("GET" "/v1/uploads" View "Get the upload limits, and check that a cluster can store an upload" &[], JSON, get(upload::limits),

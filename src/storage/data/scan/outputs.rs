@@ -132,7 +132,10 @@ pub struct ListedOutput {
 }
 
 /// A working folder whose outputs have been listed without reading them.
-pub struct OutputListing(Folder);
+pub struct OutputListing {
+    root: Folder,
+    is_partial: bool,
+}
 
 impl OutputListing {
     /// Lists the outputs outside `except`, the shallowest first. Without `paths`, every file counts. Blocks.
@@ -155,12 +158,19 @@ impl OutputListing {
             })
         };
         let files = walk.found.into_iter().filter_map(describe).collect();
-        Ok((Self(walk.root), files))
+        let is_unreadable = |skipped: &super::Skipped| skipped.reason == SkipReason::Unreadable;
+        let is_partial = walk.truncated || walk.report.items().iter().any(is_unreadable);
+        Ok((Self { root: walk.root, is_partial }, files))
+    }
+
+    /// Whether the folder may have more outputs, because some of it is unreadable or it has too many files.
+    pub fn is_partial(&self) -> bool {
+        self.is_partial
     }
 
     /// Opens one of them, without following links.
     pub fn open(&mut self, path: &Path) -> io::Result<std::fs::File> {
-        self.0.read(path)
+        self.root.read(path)
     }
 }
 

@@ -90,13 +90,20 @@ impl FileDelivery {
         Ok(thread::Builder::new().spawn(run)?)
     }
 
+    /// Of unsynced files nothing is sent, so the peer takes them for lost when the thread has ended.
     fn run(&self, courier: &Arc<Courier>) -> anyhow::Result<()> {
         let (Self { workspace, key, milestones, .. }, mut is_whole) = (self, true);
+        if workspace.is_unsynced(*key) {
+            return Ok(());
+        }
         if let Some(spool) = courier.spool() {
             let reporter = courier.clone();
             thread::Builder::new().spawn(move || reporter.report_regularly())?;
             while !milestones.ended.is_cancelled() && !milestones.forgotten.is_cancelled() {
                 courier.send_snapshots_as_they_come(&spool);
+            }
+            if workspace.is_unsynced(*key) {
+                return Ok(());
             }
             courier
                 .runtime
@@ -143,8 +150,7 @@ impl FileDelivery {
         }
         let limits = (*limits, unnamed_limits.unwrap_or(*limits));
         match select(&|| false, &self.workspace, self.key, &self.job, outputs.clone(), limits)? {
-            // In the user's own folder, nothing tells this job's files from those of others.
-            Some(selection) if selection.paths.is_empty() && selection.code.is_none() => Ok(true),
+            Some(selection) if selection.is_undecidable() => Ok(true),
             Some(selection) => {
                 courier.send_selection(OutputSelection { with_times: self.transfers.with_times, ..selection })
             }

@@ -301,6 +301,7 @@ impl Courier {
             folder: self.spec.workdir.clone(),
             paths: super::output_files::fill_in(&self.dir, outputs),
             code,
+            written: None,
             kept: self.kept(),
             limits: *limits,
             unnamed_limits: unnamed_limits.unwrap_or(*limits),
@@ -315,7 +316,8 @@ impl Courier {
         let Transfers { outputs, limits, unnamed_limits, .. } = &self.transfers;
         // In a gang, another rank may have written the named path.
         let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
-        if let Some(limits) = unnamed_limits.filter(|_| alone && selection.code.is_some()) {
+        let has_code = selection.code.is_some() || selection.written.is_some();
+        if let Some(limits) = unnamed_limits.filter(|_| alone && has_code) {
             selection.add_new_files_if_misnamed(&self.dir, limits);
         }
         let selected = selection.scan()?;
@@ -324,16 +326,12 @@ impl Courier {
         let all = has_more.then(|| selection.scan_within(*limits, *limits).ok()).flatten();
         let all = all.filter(|all| !all.skipped().iter().any(|path| path.reason.is_loss()));
         let scan = Some(selected.scan).filter(|scan| scan.manifest().files() > 0);
-        let has_rebooted = !self.spec.is_scheduled() && clock::boot_id()? != self.spec.boot;
-        let is_doubtful = has_rebooted
-            && self.dir.ended()?.is_some_and(|end| end.outcome == starling_model::Outcome::Exited(0));
-        let doubt = "its node restarted before it had sent the outputs, so their last writes may be missing";
         let report = OutputsReport {
             tree: scan.as_ref().map(Scan::id),
             all: all.as_ref().map(Scan::id),
             lacks_paths: !selected.absent.is_empty(),
             lacks_room: false,
-            note: selected.note.or_else(|| is_doubtful.then(|| doubt.into())),
+            note: selected.note,
             done: false,
         };
         let peer = self.connect()?;

@@ -32,11 +32,12 @@ const LIMITS: starling_data::Limits = starling_data::Limits { bytes: 1 << 30, fi
 pub(crate) struct LiveTrees {
     recent: Mutex<VecDeque<(JobId, StoredTree)>>,
     copying: Turns,
+    pub(super) unsynced: super::unsynced::Preparations,
 }
 
 impl Default for LiveTrees {
     fn default() -> Self {
-        Self { recent: Mutex::default(), copying: Turns::new(COPIES_AT_ONCE) }
+        Self { recent: Mutex::default(), copying: Turns::new(COPIES_AT_ONCE), unsynced: Default::default() }
     }
 }
 
@@ -49,7 +50,7 @@ impl LiveTrees {
             .map(|(_, stored)| stored.clone())
     }
 
-    fn remember(&self, record: &JobRecord, tree: Tree, holder: Home) {
+    pub(super) fn remember(&self, record: &JobRecord, tree: Tree, holder: Home) {
         let copies = vec![TreeCopy { number: 0, holder, confirmed: true, problem: None }];
         let role = Role::Outputs(record.epoch);
         let stored = StoredTree {

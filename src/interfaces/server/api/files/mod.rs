@@ -8,6 +8,7 @@ pub(super) mod entitled;
 pub(crate) mod live;
 #[cfg(test)]
 mod tests;
+pub(super) mod unsynced;
 mod untimed;
 pub(super) mod upload;
 

@@ -1,0 +1,110 @@
+//! Asks agents for the files that an attempt has left [unsynced](starling_supervisor::synced) on their machines.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use starling_base::text::{WORDS_MAX, words};
+use starling_base::{CompactCollect, TreeId, lock};
+use starling_data::{Error, ErrorKind, Hold};
+use starling_protocol::api::AttemptKey;
+
+use super::fleet::MachineId;
+use super::keeper::Keeper;
+use super::nodes::Nodes;
+
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Bounds what one machine's answer can make the peer hold.
+const TREES_MAX: usize = 256;
+
+/// By ticket, with the machine that is asked.
+#[derive(Default)]
+pub struct UnsyncedRequests(BTreeMap<u64, (AttemptKey, MachineId)>);
+
+impl UnsyncedRequests {
+    pub fn of(&self, id: &MachineId) -> BTreeMap<u64, AttemptKey> {
+        let own = self.0.iter().filter(|(_, (_, asked))| asked == id);
+        own.map(|(ticket, (key, _))| (*ticket, *key)).compact_collect()
+    }
+}
+
+/// Whether this machine is to send files now.
+pub fn is_asked(nodes: &Nodes, id: &MachineId) -> bool {
+    nodes.member(id).is_some() && !nodes.disks.unsynced.of(id).is_empty()
+}
+
+/// Asks the machines one after another. One that is away fails the request only if no other has anything.
+pub async fn fetch(keeper: &Keeper, key: AttemptKey, names: &str) -> Result<Vec<(Option<u32>, Hold)>, Error> {
+    let mut trees = Vec::new();
+    let mut problem = None;
+    for name in names.split(',') {
+        // A machine that has left the cluster has nothing for it.
+        let Some(id) = lock(&keeper.state).nodes.named(name) else { continue };
+        match fetch_from(keeper, key, id).await {
+            Ok(sent) => trees.extend(sent),
+            Err(why) => problem = Some(format!("node {name} cannot send its files: {why}")),
+        }
+    }
+    match problem {
+        Some(why) if trees.is_empty() => Err(Error::new(ErrorKind::Network, why)),
+        _ => Ok(trees),
+    }
+}
+
+async fn fetch_from(
+    keeper: &Keeper,
+    key: AttemptKey,
+    id: MachineId,
+) -> Result<Vec<(Option<u32>, Hold)>, String> {
+    let request = Request::make(keeper, key, id);
+    let sent = loop {
+        if let Some(sent) = request.answer()? {
+            break sent;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    };
+    let mut trees = Vec::new();
+    for (rank, tree) in sent.into_iter().take(TREES_MAX) {
+        let hold = keeper.files.trees.get().and_then(|trees| trees.store().hold(tree));
+        trees.push((Some(rank), hold.ok_or("the peer had no room to keep them")?));
+    }
+    Ok(trees)
+}
+
+/// A request stands for as long as this exists.
+struct Request<'a> {
+    keeper: &'a Keeper,
+    ticket: u64,
+    id: MachineId,
+}
+
+impl<'a> Request<'a> {
+    fn make(keeper: &'a Keeper, key: AttemptKey, id: MachineId) -> Self {
+        let ticket = rand::random();
+        let nodes = &mut lock(&keeper.state).nodes;
+        nodes.disks.unsynced.0.insert(ticket, (key, id.clone()));
+        nodes.notify_all();
+        Self { keeper, ticket, id }
+    }
+
+    /// None while the machine is at work.
+    fn answer(&self) -> Result<Option<Vec<(u32, TreeId)>>, String> {
+        let nodes = &lock(&self.keeper.state).nodes;
+        let report = match nodes.links.get(&self.id) {
+            Some(link) if nodes.is_answering(&self.id) => &link.report,
+            _ => return Err("its agent does not answer".into()),
+        };
+        let Some(answers) = &report.unsynced_answers else {
+            // A new connection has no report yet.
+            return Ok(report.hardware.is_some().then(Vec::new));
+        };
+        answers.get(&self.ticket).cloned().transpose().map_err(|why| words(&why, WORDS_MAX))
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        let nodes = &mut lock(&self.keeper.state).nodes;
+        nodes.disks.unsynced.0.remove(&self.ticket);
+        nodes.notify_all();
+    }
+}

@@ -1,0 +1,299 @@
+//! Syncs what a job has written before its guard reports the end, and leaves the note of [`crate::synced`].
+//!
+//! Only what Starling will store is synced: the outputs, the kept folders and the checkpoint folder.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+
+use rustix::io::Errno;
+use starling_base::{Span, WallTime};
+use starling_data::{Kind, ListedOutput, Manifest, OutputListing};
+use starling_model::reserved::Environment;
+use starling_os::{clock, shared_folder};
+
+use super::{Guard, checkpoints, logs, output_files};
+use crate::synced::{self, SyncedFiles};
+use crate::workspace::folder::home_of;
+use crate::workspace::{MANIFEST, RESTORED};
+
+/// The outputs that the job names, as a list in JSON.
+pub(crate) const OUTPUTS_VARIABLE: &str = "STARLING_GUARD_OUTPUTS";
+/// With more files, one sync of their file system is much faster. The store would make one for so many too.
+const SYNCED_SINGLY_MAX: usize = 128;
+/// How often the guard gives its signs of life meanwhile.
+const LOOK_EVERY: Span = Span::millis(20);
+
+/// Where an attempt's results lie.
+struct Results {
+    workdir: PathBuf,
+    /// The folder above it, if it was made for the attempt.
+    home: Option<PathBuf>,
+    /// The outputs that the job names.
+    named: Vec<PathBuf>,
+    /// Its kept folders, and a script's output files.
+    others: Vec<PathBuf>,
+    /// The file that has the names of those output files.
+    names: PathBuf,
+    /// What the job sees of its spool.
+    spool: Option<PathBuf>,
+}
+
+/// The thread that syncs. It is started before the job, because no thread can be started after the sandbox.
+pub(super) struct Syncer {
+    work: SyncSender<(Results, WallTime)>,
+    done: Receiver<io::Result<SyncedFiles>>,
+}
+
+impl Guard {
+    /// None if the attempt leaves nothing that is read after a restart.
+    fn results(&self) -> Option<Results> {
+        // A pod never starts again, so the folders that were made for it are never read after a restart.
+        if self.transfers.as_ref().is_some_and(|files| files.code.is_some()) {
+            return None;
+        }
+        let share = if self.transfers.is_some() { None } else { checkpoints::share(&self.spec) };
+        let named = self.spec.variable(OUTPUTS_VARIABLE).and_then(|list| serde_json::from_str(list).ok());
+        let named: Vec<PathBuf> = named.unwrap_or_default();
+        let mut others = output_files::names(&self.dir);
+        others.extend(self.spec.options().checkpoint_paths.into_iter().map(PathBuf::from));
+        let results = Results {
+            workdir: self.spec.workdir.clone(),
+            home: home_of(&self.spec.workdir).map(Path::to_owned),
+            named: output_files::fill_in(&self.dir, &named),
+            others,
+            names: self.dir.file(output_files::NAMES),
+            spool: share.map(|share| share.spool.shared()),
+        };
+        let has_folder = results.home.is_some() || results.spool.is_some();
+        (has_folder || !results.named.is_empty() || !results.others.is_empty()).then_some(results)
+    }
+
+    /// A guard that asks its peer for its lease must go on asking during a long sync, or its attempt is given up.
+    pub(super) fn start_syncer(&mut self) -> io::Result<()> {
+        if self.asker.is_none() {
+            return Ok(());
+        }
+        let (work, asked) = mpsc::sync_channel::<(Results, WallTime)>(1);
+        let (answer, done) = mpsc::sync_channel(1);
+        std::thread::Builder::new().spawn(move || {
+            if let Ok((results, started_at)) = asked.recv() {
+                // The guard may have exited.
+                let _ = answer.send(results.sync(started_at));
+            }
+        })?;
+        self.syncer = Some(Syncer { work, done });
+        Ok(())
+    }
+
+    /// Call it when no process of the job is left, and before the end is written.
+    pub(super) fn sync_files(&mut self) {
+        let Some((_, started_at)) = self.running_since else { return };
+        if self.has_left_containers {
+            return;
+        }
+        let outcome = match (self.results(), self.syncer.take()) {
+            (None, _) => Ok(SyncedFiles::All),
+            (Some(results), None) => results.sync(started_at),
+            (Some(results), Some(syncer)) => self.await_syncer(&syncer, results, started_at),
+        };
+        let error = match outcome {
+            // Without the note, the files still count until the machine restarts.
+            Ok(files) => return drop(synced::note(&self.dir, &files)),
+            Err(error) => error,
+        };
+        logs::note(&format!("the files of {} could not be synced: {error}", self.spec.key));
+        // The kernel reports a lost write only once, so whoever stores the file would not learn of it.
+        if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::NOSPC | Errno::DQUOT)) {
+            let _ = synced::doubt(&self.dir);
+        }
+    }
+
+    fn await_syncer(
+        &mut self,
+        syncer: &Syncer,
+        results: Results,
+        started_at: WallTime,
+    ) -> io::Result<SyncedFiles> {
+        syncer.work.send((results, started_at)).map_err(|error| io::Error::other(error.to_string()))?;
+        loop {
+            match syncer.done.recv_timeout(LOOK_EVERY.to_std()) {
+                Ok(outcome) => return outcome,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(error) => return Err(io::Error::other(error)),
+            }
+            let now = clock::now();
+            let every = self.look_every().unwrap_or(Span::secs(10));
+            if let Some(asker) = &mut self.asker {
+                // Nothing is left that an answer could stop.
+                asker.ask_if_due(now, every);
+            }
+            if let Some(heartbeat) = &mut self.heartbeat {
+                heartbeat.beat(now);
+            }
+        }
+    }
+}
+
+impl Results {
+    fn sync(&self, started_at: WallTime) -> io::Result<SyncedFiles> {
+        if let Some(spool) = &self.spool {
+            sync_spool(spool)?;
+        }
+        sync_opened(shared_folder::open_file(&self.names))?;
+        if !self.workdir.is_dir() {
+            return Ok(SyncedFiles::All);
+        }
+        let paths = [&self.named[..], &self.others].concat();
+        let mut files = Files::of(&self.workdir, &paths)?;
+        // Every new file is an output unless the job names its outputs, and has written them all.
+        let takes_new_files = |home: &Path| {
+            self.named.is_empty() && home.join(MANIFEST).exists()
+                || self.named.iter().any(|path| !self.workdir.join(path).exists())
+        };
+        let home = match &self.home {
+            Some(home) if takes_new_files(home) => home,
+            _ => return files.sync().map(|_| SyncedFiles::All),
+        };
+        let (listing, all) = OutputListing::of(&self.workdir, &[], &[]).map_err(io::Error::other)?;
+        files.is_partial |= listing.is_partial();
+        let code = Code::read(home, started_at);
+        let mut untouched = Vec::new();
+        for file in all {
+            if code.as_ref().is_some_and(|code| code.has_untouched(&file)) {
+                untouched.push(file.path);
+            } else {
+                files.paths.insert(file.path);
+            }
+        }
+        // The list of written files is read like named outputs, so a link in it would lead to code that is not synced.
+        let fits_list = |path: &PathBuf| path.to_str().is_some() && !self.workdir.join(path).is_symlink();
+        if code.is_some() && files.paths.len() <= SYNCED_SINGLY_MAX && files.paths.iter().all(fits_list) {
+            let synced_all = files.sync()?;
+            return Ok(if synced_all { SyncedFiles::All } else { SyncedFiles::Written(files.into_paths()) });
+        }
+        files.paths.extend(untouched);
+        files.sync()?;
+        sync_opened(File::open(home.join(MANIFEST)))?;
+        Ok(SyncedFiles::All)
+    }
+}
+
+/// The uploaded code of an attempt that got no other files.
+struct Code {
+    manifest: Manifest,
+    /// When it had been checked out, and when the job started, in nanoseconds.
+    checked_out: i128,
+    started: i128,
+}
+
+impl Code {
+    fn read(home: &Path, started_at: WallTime) -> Option<Self> {
+        if home.join(RESTORED).exists() {
+            return None;
+        }
+        let file = home.join(MANIFEST);
+        let meta = file.metadata().ok()?;
+        Some(Self {
+            manifest: Manifest::decode(&fs::read(file).ok()?).ok()?,
+            checked_out: i128::from(meta.mtime()) * 1_000_000_000 + i128::from(meta.mtime_nsec()),
+            started: (i128::from(started_at.0) + 1) * 1_000_000,
+        })
+    }
+
+    /// The change time alone would not do, because the files may get another owner just before the start.
+    fn has_untouched(&self, file: &ListedOutput) -> bool {
+        let has_size = |kind: Kind| match kind {
+            Kind::File { size, .. } => size == file.size,
+            Kind::Symlink { .. } => true,
+            Kind::Folder => false,
+        };
+        file.modified <= self.checked_out
+            && file.changed < self.started
+            && self.manifest.entry(&file.path).is_some_and(|entry| has_size(entry.kind))
+    }
+}
+
+/// Files below one folder that are to be synced. No link that the job has made is followed out of it.
+struct Files<'a> {
+    root: &'a Path,
+    listing: OutputListing,
+    paths: BTreeSet<PathBuf>,
+    /// There may be more, in folders that cannot be read.
+    is_partial: bool,
+}
+
+impl<'a> Files<'a> {
+    /// The files at and below these paths.
+    fn of(root: &'a Path, paths: &[PathBuf]) -> io::Result<Self> {
+        // A listing of no path would have every file, so one that is left out stands in.
+        let nothing = [PathBuf::new()];
+        let (paths, except) = if paths.is_empty() { (&nothing[..], &nothing[..]) } else { (paths, &[][..]) };
+        let (listing, files) = OutputListing::of(root, paths, except).map_err(io::Error::other)?;
+        let mut paths = BTreeSet::new();
+        paths.extend(files.into_iter().map(|file| file.path));
+        Ok(Self { root, is_partial: listing.is_partial(), listing, paths })
+    }
+
+    /// Syncs them and the folders that name them. Returns true if it has synced their whole file system instead.
+    fn sync(&mut self) -> io::Result<bool> {
+        if !self.is_partial && self.paths.len() <= SYNCED_SINGLY_MAX {
+            match self.sync_singly() {
+                // A container has written them as another user.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                singly => return singly.map(|()| false),
+            }
+        }
+        // Its error may be about another job's file, so it casts no doubt on these.
+        rustix::fs::syncfs(File::open(self.root)?).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(true)
+    }
+
+    fn sync_singly(&mut self) -> io::Result<()> {
+        let mut folders = BTreeSet::new();
+        for path in &self.paths {
+            sync_opened(self.listing.open(path))?;
+            folders.extend(path.ancestors().skip(1));
+        }
+        for folder in folders {
+            let is_root = folder.as_os_str().is_empty();
+            sync_opened(if is_root { File::open(self.root) } else { self.listing.open(folder) })?;
+        }
+        Ok(())
+    }
+
+    fn into_paths(self) -> Vec<PathBuf> {
+        Vec::from_iter(self.paths)
+    }
+}
+
+/// Syncs the checkpoint folder, and the values from which the last snapshot learns how the job ended. The snapshots in
+/// the spool were synced before they got their names.
+fn sync_spool(shared: &Path) -> io::Result<()> {
+    let values = Path::new("spool");
+    let mut paths = vec![PathBuf::from("checkpoint")];
+    for entry in fs::read_dir(shared.join(values)).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_file()) {
+            paths.push(values.join(entry.file_name()));
+        }
+    }
+    let mut files = Files::of(shared, &paths)?;
+    if !files.sync()? {
+        sync_opened(files.listing.open(values))?;
+    }
+    Ok(())
+}
+
+/// A link has no content of its own, and another node's rank may still delete files. Some file systems sync no folders.
+fn sync_opened(file: io::Result<File>) -> io::Result<()> {
+    let Err(error) = file.and_then(|file| file.sync_all()) else { return Ok(()) };
+    match Errno::from_io_error(&error) {
+        Some(Errno::LOOP | Errno::NOENT | Errno::NOTDIR | Errno::STALE | Errno::INVAL | Errno::NOTSUP) => {
+            Ok(())
+        }
+        _ => Err(error),
+    }
+}
