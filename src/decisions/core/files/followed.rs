@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span, TreeId};
 use starling_model::files::FilesBackup;
 
+use super::stragglers::Stragglers;
 use super::subject::Owner;
 use crate::context::Context;
 
@@ -57,9 +58,26 @@ pub(super) struct Followed {
     pub pause: (Span, bool),
     /// When the other holders were last reminded, since this one last changed the record.
     pub reminded: Option<Instant>,
+    pub stragglers: Stragglers,
 }
 
 impl Followed {
+    /// A record that has not been read yet, and is read at `due`.
+    pub fn new(row: Row, due: Instant) -> Self {
+        Self {
+            row,
+            found: BTreeSet::new(),
+            is_saved: false,
+            partners: BTreeSet::new(),
+            short: false,
+            due: Some(due),
+            again: false,
+            pause: (Span::ZERO, false),
+            reminded: None,
+            stragglers: Stragglers::default(),
+        }
+    }
+
     pub fn set_salvaging(&mut self, cx: &mut Context, is_salvaging: bool) {
         if std::mem::replace(&mut self.row.is_salvaging, is_salvaging) != is_salvaging {
             self.save(cx);

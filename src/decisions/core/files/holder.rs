@@ -75,19 +75,7 @@ impl Holder {
     }
 
     fn follow(&mut self, key: RecordKey, row: Row, due: Instant) {
-        let (found, partners, pause) = Default::default();
-        let followed = Followed {
-            is_saved: false,
-            row,
-            found,
-            partners,
-            short: false,
-            due: Some(due),
-            again: false,
-            pause,
-            reminded: None,
-        };
-        self.records.insert(key, followed);
+        self.records.insert(key, Followed::new(row, due));
         self.review.record_added();
         self.queue.insert((due, key));
     }
@@ -227,8 +215,12 @@ impl Holder {
                 let Some(record) = Subject::of(value) else { return };
                 self.match_pins(cx, pins, key, record);
                 self.keep_found(cx, pins, key, Some(record));
+                if let Some(followed) = self.records.get_mut(&key) {
+                    followed.stragglers.follow(record.files(), cx.now.mono);
+                }
                 let task = self.salvage(cx, pins, key, record).or_else(|| {
                     let change = self.next_change(cx, pins, accounts, record);
+                    let change = change.or_else(|| self.repair(cx, key, record));
                     let Followed { row, found, .. } = self.records.get(&key)?;
                     let change = change.or_else(|| relist(cx, record, row.pins.values(), found))?;
                     Some(match record {
@@ -317,7 +309,7 @@ impl Holder {
         before.into_values().for_each(|tree| pins.release(cx, tree, key));
     }
 
-    /// Starts the fetches that are needed, and returns the next change that this holder should make to the record.
+    /// Starts the fetches that are needed, and returns what this holder has to report about its own copies.
     fn next_change(
         &mut self,
         cx: &mut Context,
@@ -351,11 +343,11 @@ impl Holder {
                 _ => pins.fetch(cx, tree, record.sources(cx.view, stored), record.flow(stored)),
             }
         }
-        change.or_else(|| self.repair(cx, record))
+        change
     }
 
-    /// The first live holder of a confirmed copy replaces the others when they are gone.
-    fn repair(&self, cx: &mut Context, record: Subject) -> Option<FilesChange> {
+    /// The first live holder of a confirmed copy replaces the others when they are gone or late.
+    fn repair(&self, cx: &mut Context, key: RecordKey, record: Subject) -> Option<FilesChange> {
         // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
         if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
             return None;
@@ -363,12 +355,11 @@ impl Holder {
         let leads = |stored: &&StoredTree| {
             stored.holders().find(|home| cx.members().home_alive(home)).is_some_and(|home| cx.is_me(home))
         };
-        let (stored, plan) = record
-            .files()
-            .trees
-            .iter()
-            .filter(leads)
-            .find_map(|stored| Some((stored, replacement::plan(cx, record, stored, &self.leaving)?)))?;
+        let stragglers = &self.records.get(&key)?.stragglers;
+        let (stored, plan) = record.files().trees.iter().filter(leads).find_map(|stored| {
+            let seen = stragglers.for_repair(stored, cx.now.mono);
+            Some((stored, replacement::plan(cx, record, &seen, &self.leaving)?))
+        })?;
         for copy in stored.copies.iter().filter(|copy| plan.drop.contains(&copy.number)) {
             record.hint_dropped(cx, &copy.holder.peer);
         }
@@ -447,7 +438,8 @@ impl Holder {
         let next = if was_idle == idle && last > Span::ZERO { last.scale(2, 1).min(most) } else { first };
         followed.pause = (next, idle);
         let due = if followed.again { cx.now.mono } else { cx.now.mono + next };
-        self.schedule(key, due);
+        let overdue_at = followed.stragglers.next_due(cx.now.mono);
+        self.schedule(key, overdue_at.map_or(due, |at| at.min(due)));
     }
 }
 

@@ -21,6 +21,7 @@ mod replacement;
 mod review;
 mod salvage;
 mod sources;
+mod stragglers;
 mod subject;
 mod verification;
 mod watch;
