@@ -8,12 +8,15 @@ use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity, incident_i
 use starling_model::config::AlertsConfig;
 use starling_model::files_alert::OtherKind;
 use starling_model::report::{Liveness, MemberView, NodesOut, View};
+use starling_model::stop_cause::disk_hangs;
 use starling_protocol::diagnosis::Diagnosis;
 
 use super::services::is_about_service;
 
 /// Pairs of peers that are named at most; a mesh whose every link is bad has one reason, not thousands.
 const LINKS_MAX: usize = 32;
+
+const STEPPED_ASIDE: &str = "has stepped aside, because the disk of its state folder hangs";
 
 /// An alert, and the incident that explains it, if one does.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,10 +42,18 @@ pub fn of_members(view: &View, me: &PeerName, own: &[Alert]) -> Vec<Seen> {
         out.push(Seen { alert, under: None });
     }
     out.extend(own.iter().map(|a| Seen { alert: a.clone(), under: None }));
+    if view.members.get(me).is_some_and(|member| disk_hangs(member.report.as_deref())) {
+        let alert =
+            alert(AlertKind::Cluster, me.as_str(), Severity::Critical, format!("{me} {STEPPED_ASIDE}"));
+        out.push(Seen { alert, under: None });
+    }
     for (name, member) in view.members.iter().filter(|(name, _)| *name != me) {
         let away = match member.liveness {
             Liveness::Alive => None,
             Liveness::Suspect => Some((Severity::Warning, "is not responding; it may be down or only slow")),
+            Liveness::Lost if disk_hangs(member.report.as_deref()) => {
+                Some((Severity::Critical, STEPPED_ASIDE))
+            }
             Liveness::Lost => {
                 Some((Severity::Critical, "is lost: it has shut down or has long stopped responding"))
             }

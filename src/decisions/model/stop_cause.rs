@@ -89,25 +89,42 @@ impl Outcome {
 pub enum ClosureCause<'a> {
     /// An operator drains the peer, so its records and files move too.
     Draining,
+    /// The peer's disk finishes no write, so the peer has stepped aside and the others count it as lost.
+    DiskHangs,
     /// Any other reason. It may quote a scheduler or an operator.
     Other(&'a str),
 }
 
 const DRAINS: &str = "drains";
+const DISK_HANGS: &str = "its disk hangs";
 
 impl ClosureCause<'_> {
     /// The sentence in the cluster's report.
     pub fn sentence(self) -> String {
-        if let Self::Other(text) = self { text } else { DRAINS }.to_owned()
+        let text = match self {
+            Self::Draining => DRAINS,
+            Self::DiskHangs => DISK_HANGS,
+            Self::Other(text) => text,
+        };
+        text.to_owned()
     }
 }
 
 impl QueueReport {
     /// Why the cluster is closed, if it is.
     pub fn closure(&self) -> Option<ClosureCause<'_>> {
-        let text = self.closed.as_deref()?;
-        Some(if text == DRAINS { ClosureCause::Draining } else { ClosureCause::Other(text) })
+        Some(match self.closed.as_deref()? {
+            DRAINS => ClosureCause::Draining,
+            DISK_HANGS => ClosureCause::DiskHangs,
+            text => ClosureCause::Other(text),
+        })
     }
+}
+
+/// Whether a member's last report says that it has stepped aside because its disk hangs.
+pub fn disk_hangs(report: Option<&crate::Report>) -> bool {
+    let queue = report.and_then(|report| report.queue.as_ref());
+    queue.is_some_and(|queue| queue.closure() == Some(ClosureCause::DiskHangs))
 }
 
 /// Precedes a tenant's name where a reservation is the reason for a wait. The API hides the name from other tenants.

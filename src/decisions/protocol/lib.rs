@@ -14,6 +14,7 @@ mod client_api;
 pub mod codec;
 pub mod data;
 pub mod diagnosis;
+pub mod disk_watch;
 pub mod disks;
 mod durations;
 pub mod history;

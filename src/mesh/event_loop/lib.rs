@@ -3,11 +3,12 @@
 //! The writes of a step go to the store as one batch. Outputs that depend on them (durable messages, most replies, backend
 //! commands, counted lease renewals) are carried out once that batch and all earlier ones are synced. Other outputs are
 //! carried out at once. A store failure stops the peer, because its memory is then ahead of its disk and its answers could
-//! not be trusted.
+//! not be trusted. A store that hangs makes the peer step aside (`hung_disk`).
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod group_commit;
+mod hung_disk;
 pub mod load;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::group_commit::Cohort;
+use crate::hung_disk::DiskState;
 
 /// Inputs that may wait for the core.
 const INPUTS_MAX: usize = 16_384;
@@ -75,6 +77,7 @@ pub struct CoreHandle {
     name: PeerName,
     /// The view of the mesh. What this receiver has seen is on its way to the core.
     view: Arc<Mutex<Option<watch::Receiver<Arc<View>>>>>,
+    disk: Arc<DiskState>,
 }
 
 impl CoreHandle {
@@ -83,7 +86,14 @@ impl CoreHandle {
         view.mark_changed();
         *lock(&self.view) = Some(view.clone());
         let core = self.clone();
-        async move { while view.changed().await.is_ok() && core.pass_view().await {} }
+        async move {
+            while view.changed().await.is_ok() {
+                core.disk.answers().await;
+                if !core.pass_view().await {
+                    break;
+                }
+            }
+        }
     }
 
     /// Hands over the view if the core lacks it. False when the peer is stopping.
@@ -98,6 +108,10 @@ impl CoreHandle {
 
     /// Hands an input over; waits while the core has too many. False when the peer is stopping.
     pub async fn input(&self, input: Input) -> bool {
+        // These may be lost, and would fill the queue while the core takes nothing.
+        if matches!(input, Input::Message { .. } | Input::Flash(_)) && self.disk.hangs() {
+            return true;
+        }
         self.inputs.send(input).await.is_ok()
     }
 
@@ -108,6 +122,9 @@ impl CoreHandle {
 
     /// The same for a request that is another kind of input. `input` makes it from its token.
     pub async fn call_with(&self, input: impl FnOnce(u64) -> Input) -> Result<ClientResponse, CallError> {
+        if self.disk.hangs() {
+            return Err(CallError::Stopping);
+        }
         let token = self.tokens.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         self.waiting.insert(token, sender);
@@ -187,6 +204,17 @@ pub fn start(
     tracker: &TaskTracker,
     cancel: CancellationToken,
 ) -> (CoreHandle, oneshot::Receiver<StoreError>) {
+    start_with_grace(parts, starling_model::pause::GRACE_DEFAULT, reactor, tracker, cancel)
+}
+
+/// The same for a peer that steps aside once its disk has finished no commit for `grace`.
+pub fn start_with_grace(
+    parts: DriverParts,
+    grace: Span,
+    reactor: &Reactor,
+    tracker: &TaskTracker,
+    cancel: CancellationToken,
+) -> (CoreHandle, oneshot::Receiver<StoreError>) {
     let (inputs, received) = mpsc::channel(INPUTS_MAX);
     // Every batch that the store has not answered yet has a place here: a send never finds it full.
     let (synced, done) = mpsc::channel(UNSYNCED_MAX + 2);
@@ -199,7 +227,10 @@ pub fn start(
         journal: broadcast::channel(4096).0,
         name: parts.name.clone(),
         view: Arc::default(),
+        disk: Arc::default(),
     };
+    let watch = handle.disk.clone().watch(parts.outlet.clone(), grace);
+    tracker.spawn_on(cancel.clone().run_until_cancelled_owned(watch), reactor.handle());
     let (peer, first) = parts.core;
     let driver = Driver {
         peer,
@@ -267,6 +298,11 @@ impl Driver {
                     Some(next) = received.recv(), if room => input = Some(next),
                     () = &mut alarm, if room => input = Some(Input::Tick),
                 }
+            }
+            if self.handle.disk.hangs()
+                && cancel.run_until_cancelled(self.handle.disk.answers()).await.is_none()
+            {
+                break None;
             }
             // Whoever is about to say something comes first: the more one turn takes, the fewer syncs, frames and
             // wakings there are. A peer that has nothing else to do loses a microsecond by it.
@@ -347,7 +383,7 @@ impl Driver {
                     mail.entry(to).or_default().push(message);
                 }
                 Output::Flash(flash) => self.outlet.flash(flash),
-                Output::Report { queue, contact } => self.outlet.report(queue, contact),
+                Output::Report { queue, contact } => self.handle.disk.report(&*self.outlet, queue, contact),
                 Output::Event(event) => self.event(event),
                 Output::Quarantine { why } => self.rolled_back = Some(why),
                 other => after.push(other),
@@ -364,7 +400,10 @@ impl Driver {
         }
         self.unsynced.push_back(after);
         let synced = self.synced.clone();
+        let disk = self.handle.disk.clone();
+        disk.commit_begins();
         let answer = move |result| {
+            disk.commit_finishes();
             // The channel has a place for every batch; it is closed only when the driver is gone.
             let _ = synced.try_send(result);
         };

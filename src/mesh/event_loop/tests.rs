@@ -41,8 +41,8 @@ async fn a_turn_that_may_be_long_leaves_the_reactor_to_the_links() {
 fn handle() -> (CoreHandle, mpsc::Receiver<Input>) {
     let ((inputs, received), (events, _)) = (mpsc::channel(1), broadcast::channel(1));
     let (name, journal) = (PeerName::new("a").expect("a name"), events.clone());
-    let (waiting, tokens, view) = Default::default();
-    (CoreHandle { inputs, waiting, tokens, events, journal, name, view }, received)
+    let (waiting, tokens, view, disk) = Default::default();
+    (CoreHandle { inputs, waiting, tokens, events, journal, name, view, disk }, received)
 }
 
 #[tokio::test]
@@ -67,4 +67,37 @@ async fn a_stop_leaves_a_call_under_way_unknown_and_refuses_the_next() {
     let next = core.call(ClientRequest::Tenants).now_or_never();
     assert!(matches!(next, Some(Err(CallError::Stopping))), "{next:?}");
     assert!(core.waiting.is_empty());
+}
+
+/// Passes on why the cluster is closed, for each report.
+struct Closures(mpsc::Sender<Option<String>>);
+
+impl Outlet for Closures {
+    fn send(&self, _: &PeerName, _: Vec<Message>) {}
+    fn flash(&self, _: Flash) {}
+    fn report(&self, queue: QueueReport, _: Option<ContactReport>) {
+        self.0.try_send(queue.closed).expect("the test listens");
+    }
+}
+
+#[tokio::test]
+async fn a_peer_steps_aside_while_its_disk_hangs_and_returns_with_its_newest_report() {
+    let (core, mut received) = handle();
+    let (sender, mut closures) = mpsc::channel(4);
+    let outlet = Arc::new(Closures(sender));
+    tokio::spawn(core.disk.clone().watch(outlet.clone(), Span::secs(5)));
+    core.disk.commit_begins();
+    assert_eq!(closures.recv().await, Some(Some("its disk hangs".into())));
+
+    assert!(matches!(core.call(ClientRequest::Tenants).await, Err(CallError::Stopping)));
+    assert!(core.input(Input::Flash(Flash::Look { job: JobId([1; 20]) })).await);
+    assert!(core.input(Input::Drain(true)).await);
+    assert!(matches!(received.try_recv(), Ok(Input::Drain(true))), "only what may be lost is dropped");
+
+    let drains = QueueReport { closed: Some("drains".into()), ..QueueReport::default() };
+    core.disk.report(&*outlet, drains, None);
+    assert!(closures.is_empty(), "a late report of the core must not hide the hung disk");
+    core.disk.commit_finishes();
+    assert_eq!(closures.recv().await, Some(Some("drains".into())));
+    assert!(!core.disk.hangs());
 }

@@ -28,7 +28,7 @@ pub struct Evidence {
     pub suspected_at: Option<Instant>,
     /// This peer itself was cut off until then: silence before that says nothing of the others.
     pub alone_until: Instant,
-    /// It said goodbye, and has not come back since.
+    /// It said goodbye or stepped aside because its disk hangs, and has not come back since.
     pub left: bool,
 }
 

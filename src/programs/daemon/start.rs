@@ -232,7 +232,9 @@ impl Startup<'_> {
             now: Arc::new(now),
             backend: backend_work,
         };
-        let (handle, failure) = starling_event_loop::start(parts, reactor, tracker, cancel.clone());
+        let grace = settings.grace_before_pause();
+        let (handle, failure) =
+            starling_event_loop::start_with_grace(parts, grace, reactor, tracker, cancel.clone());
         mesh.notes_to(handle.event_sender());
         Ok((Core { handle, replicas, history }, (pinned, work), failure))
     }

@@ -33,7 +33,7 @@ use starling_protocol::api::JobFilter;
 use starling_protocol::diagnosis::Diagnosis;
 use starling_transport::{OTHER_DISK, STARTED_SINCE};
 
-use super::{Api, ApiResult, local, mesh, resolve};
+use super::{Api, ApiResult, hung_disk, local, mesh, resolve};
 
 /// Commits that take longer on average make every change of a record slow.
 const COMMIT_SLOW_SECS: f64 = 0.1;
@@ -78,8 +78,12 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     let diagnosis = local::diagnosis(&api).await.ok();
     api.desk.remeasure();
     let refusal = refused(&me.name, &api.handle.refusals());
+    // A peer whose disk hangs has a finding of its own, with other advice.
+    let hangs_here = hung_disk::at(&view, &me.name);
+    let mut working = clusters.clone();
+    working.retain(|cluster| !hung_disk::at(&view, &cluster.name));
     let mut findings = vec![
-        members(&clusters, view.isolated, &me.name, refusal.is_some()),
+        members(&working, view.isolated, &me.name, refusal.is_some()),
         size(view.members.len(), api.handle.settings().replicas),
     ];
     findings.extend(links::check(&network, &mesh::links(State(api.clone())).await.0.links));
@@ -92,8 +96,11 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(clusters.iter().flat_map(energy));
     findings.extend(users::check(&*api.handle));
     findings.extend(view.members.values().filter_map(|member| closed(member, &me.name, diagnosis.as_ref())));
-    findings.push(disk(&api.handle.metrics()));
-    findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));
+    findings.extend(hung_disk::findings(&view));
+    if !hangs_here {
+        findings.push(disk(&api.handle.metrics()));
+        findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));
+    }
     findings.extend(diagnosis.iter().flat_map(|own| files::check(&view, &me.name, own)));
     findings.extend(diagnosis.iter().flat_map(|own| files::room(&view, &me.name, own)));
     findings.extend(alerted(&view));
@@ -286,6 +293,9 @@ fn versions(clusters: &[ClusterDocument]) -> Finding {
 fn closed(member: &MemberView, me: &PeerName, own: Option<&Diagnosis>) -> Option<Finding> {
     let (name, report) =
         (&member.peer, member.report.as_ref().filter(|_| member.liveness == Liveness::Alive)?);
+    if starling_model::stop_cause::disk_hangs(Some(report)) {
+        return None;
+    }
     let why = report.queue.as_ref().and_then(|queue| queue.closed.as_deref());
     let backend_closed = match name == me {
         true => own.is_some_and(|own| own.backend_closed.is_some()),

@@ -20,6 +20,7 @@ mod events;
 pub mod files;
 mod grace;
 pub mod history;
+mod hung_disk;
 pub(crate) mod images;
 mod incidents;
 pub mod input;

@@ -33,9 +33,13 @@ impl Api {
     }
 
     async fn call_unchecked(&self, request: ClientRequest) -> ApiResult<ClientResponse> {
-        match self.handle.call(request).await? {
-            ClientResponse::Error(error) => Err(error.into()),
-            other => Ok(other),
+        match self.handle.call(request).await {
+            Ok(ClientResponse::Error(error)) => Err(error.into()),
+            Ok(other) => Ok(other),
+            Err(error @ starling_peering::CallError::Stopping) => {
+                Err(super::hung_disk::refusal(self).unwrap_or_else(|| error.into()))
+            }
+            Err(error) => Err(error.into()),
         }
     }
 

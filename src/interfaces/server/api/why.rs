@@ -159,6 +159,11 @@ fn successor_wait(record: &JobRecord, view: &View) -> Option<String> {
 fn silent_cluster(record: &JobRecord, view: &View) -> Option<String> {
     let cluster =
         &record.placement.as_ref().filter(|_| !starling_model::pause::is_reason(&record.reason))?.cluster;
+    if super::hung_disk::at(view, cluster) {
+        return Some(format!(
+            "the disk of {cluster} hangs, so the attempt may be paused or gone: repair that disk, or see in `starling incident list` what becomes of the job"
+        ));
+    }
     (view.members.get(cluster)?.liveness != Liveness::Alive).then(|| {
         format!("{cluster} is not responding, so the attempt may be paused or gone: start that peer, or see in `starling incident list` what becomes of the job")
     })

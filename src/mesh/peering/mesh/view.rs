@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use starling_base::{Instant, PeerName, Span, StoreId};
 use starling_model::report::{LinkSample, Liveness, MemberView, QueueReport, Report, View};
-use starling_model::stop_cause::ClosureCause;
+use starling_model::stop_cause::{ClosureCause, disk_hangs};
 use starling_protocol::api::Flash;
 use starling_transport::Suspects;
 
@@ -284,7 +284,7 @@ impl Picture {
                 seen_by_others: seen.get(name).copied().unwrap_or(0),
                 suspected_at: s.suspected_at,
                 alone_until: self.alone_at,
-                left: s.left.is_some(),
+                left: s.left.is_some() || disk_hangs(s.parts.as_deref()),
             }
         };
         let others = self.soft.iter().filter(|(n, _)| **n != self.me);
