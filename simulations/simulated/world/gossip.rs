@@ -5,6 +5,7 @@ use std::sync::Arc;
 use starling_base::{Instant, Span};
 use starling_model::Report;
 use starling_model::report::{HealthReport, Liveness, MemberView, View};
+use starling_model::stop_cause::disk_hangs;
 use starling_protocol::Input;
 
 use super::{Event, World, shapes};
@@ -16,7 +17,7 @@ impl World {
     }
 
     fn hears(&mut self, from: usize, to: usize) -> bool {
-        if !self.runs(from) || (!self.healed && self.rng.chance(0.2)) {
+        if !self.gossips(from) || (!self.healed && self.rng.chance(0.2)) {
             return false;
         }
         !self.cut(from, to) || self.relay(from, to).is_some()
@@ -57,6 +58,10 @@ impl World {
         let (suspect, lost) =
             (Span::secs(2) + every.scale(3, 1) + lag, Span::secs(7) + every.scale(5, 1) + lag);
         let mut reached = 0;
+        let mut aside = 0;
+        // A release sees only a closed cluster in that report.
+        let has_stepped_aside =
+            |member: &MemberView| m.release.is_none() && disk_hangs(member.report.as_deref());
         for (i, other) in self.machines.iter().enumerate() {
             if !m.list.has(i) {
                 view.members.remove(&other.name);
@@ -73,7 +78,6 @@ impl World {
                 a if a < lost => Liveness::Suspect,
                 _ => Liveness::Lost,
             };
-            reached += usize::from(i != me && liveness == Liveness::Alive);
             let member = view.members.entry(other.name.clone()).or_insert_with(|| MemberView {
                 peer: other.name.clone(),
                 store: other.store,
@@ -99,11 +103,18 @@ impl World {
                 (report.store, report.heard_at) = (other.store, m.clock(at));
                 shared
             });
+            if i != me && has_stepped_aside(member) {
+                member.liveness = Liveness::Lost;
+                aside += 1;
+            }
+            reached += usize::from(i != me && member.liveness == Liveness::Alive);
         }
-        view.isolated = reached == 0 && view.members.len() > 1;
+        view.isolated = reached == 0 && view.members.len() > 1 + aside;
         if view.isolated {
-            for member in view.members.values_mut().filter(|m| m.liveness == Liveness::Lost) {
-                member.liveness = Liveness::Suspect;
+            for member in view.members.values_mut() {
+                if member.liveness == Liveness::Lost && !has_stepped_aside(member) {
+                    member.liveness = Liveness::Suspect;
+                }
             }
         }
     }

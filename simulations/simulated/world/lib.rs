@@ -18,6 +18,7 @@ mod gossip;
 mod grace;
 mod greedy;
 mod guards;
+mod hangs;
 mod judge;
 mod keepers;
 mod last_copies;
@@ -97,6 +98,8 @@ pub enum Event {
     GapOver(usize),
     DiskEasy(usize),
     DiskFree(usize),
+    DiskHangs(usize, u64),
+    DiskLook(usize, u64),
     HealOne(u64),
     Isolate(usize),
     Flap { a: usize, b: usize, left: u32 },
@@ -155,6 +158,8 @@ impl Event {
             Event::Membership(_) => (28, 0),
             Event::Upgrade(i) => (29, *i),
             Event::Site(i) => (30, *i),
+            Event::DiskHangs(i, _) => (31, *i),
+            Event::DiskLook(i, _) => (32, *i),
         };
         [kind, i as u8, (i >> 8) as u8]
     }
@@ -318,6 +323,7 @@ impl World {
         self.employ_users();
         self.employ_reservers();
         self.unleash();
+        self.plan_hangs();
         self.at(self.scenario.chaos_for, Event::HealAll);
         let per_second = EVENTS_PER_SECOND * (self.machines.len() as u64 + self.scenario.jobs as u64);
         let mut budget =
@@ -354,6 +360,7 @@ impl World {
             }
             return true;
         }
+        let Some(event) = self.hold_for_disk(event) else { return true };
         match event {
             Event::Deliver { to, from, message } => {
                 if let Some(message) = self.arrives(from, to, message) {
@@ -436,6 +443,8 @@ impl World {
                     self.at(Span::secs(1), Event::DiskFree(i));
                 }
             }
+            Event::DiskHangs(i, looks) => self.hang_disk(i, looks),
+            Event::DiskLook(i, life) => self.look_at_disk(i, life),
             Event::HealOne(cut) => {
                 self.net.cuts.remove(&cut);
             }

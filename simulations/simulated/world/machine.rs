@@ -14,6 +14,7 @@ use starling_store::LogImage;
 
 use super::files::Trees;
 use super::guards::Running;
+use super::hangs::Hang;
 use super::membership::MemberList;
 use super::releases::Release;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
@@ -67,6 +68,7 @@ pub struct Machine {
     /// A sync takes up to this much longer.
     pub slow: Span,
     pub full: bool,
+    pub hang: Option<Hang>,
     /// Its disk is another one than before since then.
     pub replaced_at: Option<Instant>,
     /// It was told to drain; as in production, its process knows that, and not its disk.
@@ -122,6 +124,7 @@ impl Machine {
             synced_until: Instant(0),
             slow: Span::ZERO,
             full: false,
+            hang: None,
             replaced_at: None,
             draining: false,
             rate_ppm,
@@ -201,8 +204,13 @@ pub fn apply(disk: &mut DiskImage, writes: &[Write]) {
 }
 
 impl World {
-    /// The peer's process is up and gets the CPU.
+    /// The peer's core takes input.
     pub(super) fn runs(&self, i: usize) -> bool {
+        self.gossips(i) && !self.stands_aside(i)
+    }
+
+    /// The peer's process is up and gets the CPU.
+    pub(super) fn gossips(&self, i: usize) -> bool {
         let m = &self.machines[i];
         m.core.is_some() && m.asleep.is_none() && !m.stalled
     }
@@ -306,6 +314,8 @@ impl World {
         m.core = None;
         m.life += 1;
         m.stalled = false;
+        // No peer starts on a disk that hangs.
+        m.hang = None;
         if bug == Some(Bug::LyingDisk) {
             m.disk = m.flushed.clone();
         }

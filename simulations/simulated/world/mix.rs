@@ -28,10 +28,11 @@ pub enum Form {
     Pause,
     Logs,
     Rented,
+    Hangs,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 23] = [
+const CHANCES: [(Form, f64); 24] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -56,6 +57,7 @@ const CHANCES: [(Form, f64); 23] = [
     (Form::Logs, 0.5),
     // The checks of reservations and services assume that nodes stay.
     (Form::Rented, 0.0),
+    (Form::Hangs, 0.4),
 ];
 
 impl Form {

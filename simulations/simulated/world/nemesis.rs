@@ -430,6 +430,7 @@ impl World {
         self.note(|_| "HEALS".into());
         for i in 0..self.machines.len() {
             self.machines[i].slow = Span::ZERO;
+            self.thaw_disk(i);
             self.resume(i, None);
             self.set_full(i, false);
             self.set_drain(i, false);
