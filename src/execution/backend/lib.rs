@@ -2,7 +2,7 @@
 //!
 //! - `conformance.rs` has the tests that every backend must pass, and `fake.rs` is the smallest backend.
 //! - `job_files/` stages code, checkpoints and datasets, collects outputs, and shares out the disk. `checkpoints/` reports
-//!   snapshots.
+//!   snapshots, and `full_disk.rs` gives back the jobs that could not start for lack of room.
 //! - For supervisors on other machines, `line.rs` answers their questions, `hold.rs` keeps their leases, and `remote/`
 //!   serves their files.
 #![warn(missing_docs)]
@@ -13,6 +13,7 @@ pub mod common_spec;
 pub mod conformance;
 pub mod declared;
 pub mod fake;
+pub mod full_disk;
 pub mod hold;
 pub mod hook;
 pub mod job_files;
@@ -66,6 +67,8 @@ pub trait AgentDisks: Sync {
     fn watch(&self) -> watch::Receiver<Vec<NodeDisk>>;
     /// The declared datasets that any machine has. One that has not said so is taken to have the peer's `own`.
     fn datasets(&self, own: &[Item]) -> Vec<Item>;
+    /// The machines that take no jobs because of a full disk, each with what is wrong.
+    fn full(&self) -> Vec<(String, &'static str)>;
     /// Asks every machine, or the one with this name.
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage>;
     /// Has the machines with these names, which commas separate, send what an attempt has left

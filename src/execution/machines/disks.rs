@@ -25,10 +25,25 @@ use super::protocol::Report;
 
 const ANSWERS_WITHIN: Span = Span::secs(8);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long a job avoids a machine that lacked its volume. It outlasts the longest wait between two attempts.
-const AVOID_FOR: Span = Span::secs(900);
 const DATASETS_MAX: usize = 4_096;
 const SIZE_MAX: Bytes = Bytes(1 << 60);
+
+/// What a machine lacked for one job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lack {
+    Volume,
+    Room,
+}
+
+impl Lack {
+    /// How long the job then avoids that machine. It outlasts the longest wait between two attempts.
+    fn avoided_for(self) -> Span {
+        match self {
+            Self::Volume => Span::secs(900),
+            Self::Room => Span::secs(360),
+        }
+    }
+}
 
 /// The part of [`Nodes`] that concerns their disks.
 #[derive(Default)]
@@ -38,8 +53,8 @@ pub struct Disks {
     /// By ticket, with the machines that are asked.
     requests: BTreeMap<u64, (DiskRequest, BTreeSet<MachineId>)>,
     pub unsynced: super::unsynced::UnsyncedRequests,
-    /// Until when each job avoids the machines that lacked one of its volumes.
-    unmounted: BTreeMap<(MachineId, JobId), Instant>,
+    /// Why and until when each job avoids certain machines.
+    avoided: BTreeMap<(MachineId, JobId), (Lack, Instant)>,
 }
 
 impl Disks {
@@ -89,24 +104,25 @@ impl Nodes {
         }
     }
 
-    /// Keeps the job off a machine that lacks its volume. Returns false if too few machines would be left to try.
-    pub fn avoid_for_volume(&mut self, job: JobId, id: &MachineId, needed: usize) -> bool {
+    /// Keeps the job off a machine that lacks something. Returns false if too few machines would be left to try.
+    pub fn avoid(&mut self, job: JobId, id: &MachineId, lack: Lack, needed: usize) -> bool {
         let now = clock::now();
-        self.disks.unmounted.retain(|_, until| now < *until);
-        self.disks.unmounted.insert((id.clone(), job), now + AVOID_FOR);
+        self.disks.avoided.retain(|_, (_, until)| now < *until);
+        self.disks.avoided.insert((id.clone(), job), (lack, now + lack.avoided_for()));
         let is_left = |(id, machine): &(&MachineId, &Machine)| {
-            self.obstacle(id, machine).is_none() && !self.disks.unmounted.contains_key(&((*id).clone(), job))
+            self.obstacle(id, machine).is_none() && !self.disks.avoided.contains_key(&((*id).clone(), job))
         };
         let may_wait = self.fleet.machines.iter().filter(is_left).count() >= needed;
-        self.disks.unmounted.retain(|(_, other), _| may_wait || *other != job);
+        self.disks.avoided.retain(|(_, other), _| may_wait || *other != job);
         self.publish_disks();
         may_wait
     }
 
     pub fn publish_disks(&self) {
         let now = clock::now();
-        let avoiding = |id: &MachineId| {
-            let own = self.disks.unmounted.iter().filter(|((at, _), until)| at == id && now < **until);
+        let avoiding = |id: &MachineId, wanted: Lack| {
+            let holds = |(lack, until): &(Lack, Instant)| *lack == wanted && now < *until;
+            let own = self.disks.avoided.iter().filter(|((at, _), entry)| at == id && holds(entry));
             own.map(|((_, job), _)| *job).compact_collect()
         };
         let describe = |(id, machine): (&MachineId, &Machine)| NodeDisk {
@@ -114,7 +130,8 @@ impl Nodes {
             name: machine.name.clone(),
             datasets: datasets_of(machine)
                 .map(|all| all.iter().map(|item| item.name.clone()).compact_collect()),
-            lacks_volume_of: avoiding(id),
+            lacks_volume_of: avoiding(id, Lack::Volume),
+            lacks_room_for: avoiding(id, Lack::Room),
             state: self.disk(id).cloned().unwrap_or_default(),
         };
         let mut disks: Vec<NodeDisk> = self.fleet.machines.iter().map(describe).collect();
@@ -156,6 +173,15 @@ impl AgentDisks for Keeper {
         let all = lists.chain(machines.is_empty().then_some(own)).flatten();
         let by_name: BTreeMap<_, _> = all.map(|item| (&item.name, item)).compact_collect();
         by_name.into_values().cloned().collect()
+    }
+
+    fn full(&self) -> Vec<(String, &'static str)> {
+        let nodes = &lock(&self.state).nodes;
+        let full = nodes
+            .links
+            .iter()
+            .filter_map(|(id, link)| Some((nodes.member(id)?.name.clone(), link.report.full_disk()?)));
+        full.collect()
     }
 
     fn counters(&self) -> Vec<(String, Arc<MachineCounters>)> {

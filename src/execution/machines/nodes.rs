@@ -226,7 +226,7 @@ impl Nodes {
                 )
             }
             Some(Link { problem: Some(why), .. }) => why.clone(),
-            Some(link) if link.report.is_disk_full => "its disk is full".into(),
+            Some(link) if link.report.is_disk_full => link.report.full_disk()?.into(),
             _ if machine.hardware.is_none() => "its agent has not reported its hardware yet".into(),
             _ => return None,
         })

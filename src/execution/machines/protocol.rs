@@ -197,6 +197,9 @@ pub struct Report {
     /// For `starling doctor`.
     pub warnings: Vec<String>,
     pub is_disk_full: bool,
+    /// The lack of inodes is what makes it full.
+    #[serde(default)]
+    pub is_out_of_inodes: bool,
     /// None from an older agent, which answers no requests either.
     #[serde(default)]
     pub disk: Option<DiskState>,
@@ -221,6 +224,14 @@ pub struct Report {
     pub counters: Option<MachineCounters>,
 }
 
+impl Report {
+    /// What is wrong with the machine's disk, if it is too full to take jobs.
+    pub fn full_disk(&self) -> Option<&'static str> {
+        let cause = if self.is_out_of_inodes { "its disk has no free inodes" } else { "its disk is full" };
+        self.is_disk_full.then_some(cause)
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RankReport {
     /// The name of its guard on this machine, if it has had one.
@@ -229,6 +240,9 @@ pub struct RankReport {
     pub note: Option<String>,
     pub started_at: Option<WallTime>,
     pub ended: Option<Ended>,
+    /// It was given back or stopped, because the disk had no room for it.
+    #[serde(default)]
+    pub lacked_room: bool,
     /// The end was seen, and not merely concluded from files, which could be a clone's.
     pub is_certain: bool,
     /// It has ended, and the peer has its whole log.

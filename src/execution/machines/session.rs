@@ -16,7 +16,8 @@ use starling_supervisor::isolation::volumes::VolumePlan;
 use starling_supervisor::replica::tunnel::Tunnel;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 
-use super::attempt::RankEnd;
+use super::attempt::{Attempt, RankEnd};
+use super::disks::Lack;
 use super::fleet::MachineId;
 use super::keeper::{Keeper, KeeperState};
 use super::nodes::Link;
@@ -289,17 +290,24 @@ impl Session {
         keeper.note(key, attempt, report.note.as_ref().filter(|new| Some(*new) != old.note.as_ref()));
         // The guard's own word is lost if the peer was away.
         report.started_at.into_iter().filter(|_| has_right).for_each(|at| keeper.started(key, attempt, at));
+        let machines = |attempt: &Attempt| {
+            let all: BTreeSet<&MachineId> =
+                attempt.places().map(|(_, place)| &place.machine).compact_collect();
+            all.len()
+        };
+        if report.lacked_room && !old.lacked_room {
+            // If no other machine is left, the job tries them all again after its back-off.
+            state.nodes.avoid(key.job, &self.id, Lack::Room, machines(attempt));
+        }
         match (phase, report.ended) {
             (Phase::Starting, Some(ended)) => {
                 let node = &attempt.kept.places[rank as usize].node;
                 let on_node = |why: &str| words(&format!("node {node}: {why}"), NOTE_BYTES_MAX);
-                let machines: BTreeSet<&MachineId> =
-                    attempt.places().map(|(_, place)| &place.machine).compact_collect();
                 let outcome = match ended.outcome {
                     // A withdrawn offer does not count against the job, which can wait for another machine.
                     Outcome::NotStarted(why)
                         if VolumePlan::is_unavailable(&why)
-                            && state.nodes.avoid_for_volume(key.job, &self.id, machines.len()) =>
+                            && state.nodes.avoid(key.job, &self.id, Lack::Volume, machines(attempt)) =>
                     {
                         Outcome::Refused(on_node(&why))
                     }

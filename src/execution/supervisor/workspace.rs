@@ -125,6 +125,11 @@ impl Workspace {
         Self { user, ..self.clone() }
     }
 
+    /// The folder that holds the attempts' own folders.
+    pub fn attempts(&self) -> &Path {
+        &self.attempts
+    }
+
     /// The attempt's own folder.
     pub fn attempt(&self, key: AttemptKey) -> AttemptDir {
         AttemptDir::new(self.attempts.join(key.to_string()))

@@ -8,6 +8,7 @@ use starling_backend::Backend;
 use starling_base::{Bytes, Span};
 use starling_event_loop::{BackendWork, CoreHandle};
 use starling_ingress::Ingress;
+use starling_model::Outcome;
 use starling_model::drivers::{self, Drivers, Versions};
 use starling_model::energy::EnergyReport;
 use starling_model::pause;
@@ -59,6 +60,9 @@ pub fn limit_pause(work: &mut BackendWork, limit: starling_base::Span) {
         pause::set_limit(&mut start.spec, limit);
     }
 }
+
+/// A shared file system that hangs delays the backend's later events by at most this long.
+const DISK_ANSWERS_WITHIN: Span = Span::secs(2);
 
 /// Brings the backend's events to the core, and its nodes, where they change, to the report.
 pub struct BackendEvents {
@@ -146,6 +150,9 @@ impl BackendEvents {
             {
                 continue;
             }
+            if let BackendEvent::Ended { outcome: outcome @ Outcome::NotStarted(_), .. } = &mut event {
+                self.give_back_on_full_disk(outcome).await;
+            }
             self.replicas.hear(&event);
             self.monitor.hear(&mut event).await;
             if let BackendEvent::Nodes(news) = event {
@@ -178,6 +185,18 @@ impl BackendEvents {
             if !self.core.input(Input::Backend(event)).await {
                 return;
             }
+        }
+    }
+
+    async fn give_back_on_full_disk(&self, outcome: &mut Outcome) {
+        let Some(workspace) = self.backend.workspace() else { return };
+        let mut judged = outcome.clone();
+        let judge = tokio::task::spawn_blocking(move || {
+            starling_backend::full_disk::give_back(&workspace, &mut judged);
+            judged
+        });
+        if let Ok(Ok(judged)) = tokio::time::timeout(DISK_ANSWERS_WITHIN.to_std(), judge).await {
+            *outcome = judged;
         }
     }
 

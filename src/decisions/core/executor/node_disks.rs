@@ -1,4 +1,4 @@
-//! Keeps each job off the nodes that lack its declared datasets or volumes, or room for its stored ones or for its tenant.
+//! Keeps each job off the nodes that lack its declared datasets or volumes, or room for its files or for its tenant.
 //!
 //! Only a backend whose nodes have disks of their own reports any. Without a report, every node suits every job.
 
@@ -20,6 +20,7 @@ const NAMED_MAX: usize = 2;
 enum Obstacle<'a> {
     Dataset(&'a str),
     Volume,
+    WasFull,
     Share { tenant: &'a str, remedy: &'a str },
     Room { needed: u64, room: u64 },
 }
@@ -38,6 +39,9 @@ fn obstacle<'a>(
     if disk.lacks_volume_of.contains(&claim.birth.id()) {
         return Some(Obstacle::Volume);
     }
+    if disk.lacks_room_for.contains(&claim.birth.id()) {
+        return Some(Obstacle::WasFull);
+    }
     let needs = terms.needs.as_ref()?;
     let is_absent = |name: &&String| disk.datasets.as_ref().is_some_and(|own| !own.contains(*name));
     if let Some(name) = needs.declared.iter().take(LIST_MAX).find(is_absent) {
@@ -51,6 +55,7 @@ fn describe(unsuitable: &[(&NodeDisk, Obstacle)]) -> String {
     let one = |(NodeDisk { name, .. }, obstacle): &(&NodeDisk, Obstacle)| match obstacle {
         Obstacle::Dataset(dataset) => format!("node {name} lacks the declared dataset {dataset}"),
         Obstacle::Volume => format!("node {name} lacked one of its volumes when it was last tried"),
+        Obstacle::WasFull => format!("the disk of node {name} was too full for it when it was last tried"),
         Obstacle::Share { tenant, remedy } => {
             format!("tenant {tenant} {WHOLE_SHARE} the disk of node {name} ({remedy})")
         }
@@ -70,7 +75,11 @@ impl Executor {
     /// Takes a new report, which also applies to the requests that are waiting already.
     pub fn on_node_disks(&mut self, cx: &mut Context, gates: &mut Gates, disks: Vec<NodeDisk>) {
         let old = std::mem::replace(&mut self.node_disks, disks);
-        let binds_any = |disk: &NodeDisk| !disk.state.crowded.is_empty() || !disk.lacks_volume_of.is_empty();
+        let binds_any = |disk: &NodeDisk| {
+            !disk.state.crowded.is_empty()
+                || !disk.lacks_volume_of.is_empty()
+                || !disk.lacks_room_for.is_empty()
+        };
         let concerns_all = old.iter().chain(&self.node_disks).any(binds_any);
         let mut changed = Vec::new();
         for (job, waiting) in self.requests.iter().filter(|(_, w)| concerns_all || w.terms.needs.is_some()) {

@@ -11,6 +11,7 @@ use std::sync::Mutex;
 
 use starling_base::{Bytes, CompactSort, Instant, Span, lock};
 use starling_data::Garbage;
+use starling_os::disk::DiskSpace;
 use starling_os::{clock, shared_folder};
 use starling_supervisor::files::AttemptDir;
 use starling_supervisor::job_cache::JobCache;
@@ -153,7 +154,8 @@ impl Garbage for Leftovers {
     fn relieve(&self, wanted: u64, needed: u64) {
         self.paced(1, wanted, || {
             let freed = self.delete(self.expendable(), wanted);
-            if freed >= needed {
+            // Logs are a few large files, so deleting them would not bring back inodes.
+            if freed >= needed || DiskSpace::at(&self.disk).is_ok_and(|disk| disk.is_out_of_inodes) {
                 return freed;
             }
             let mut kept = self.of_attempts(AttemptDir::logs);

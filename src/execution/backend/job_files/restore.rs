@@ -56,6 +56,22 @@ impl JobFiles {
         }
     }
 
+    /// Lets the guard tell whether the disk was too full for the job's checkpoints.
+    pub(super) async fn note_reserve(
+        &self,
+        workspace: &Workspace,
+        start: &StartCommand,
+    ) -> Result<(), NotStaged> {
+        if !workspace.shared || start.spec.checkpointing().is_none() {
+            return Ok(());
+        }
+        let spool = workspace.spool(start.key);
+        let reserve = self.trees.store().reserve();
+        let note =
+            move || spool.note_reserve(reserve).map_err(|error| failed("write to", spool.root(), &error));
+        blocking(note).await.map_err(NotStaged::Failed)
+    }
+
     /// Makes the attempt's checkpoint folder, if the mesh keeps the job's checkpoints. Where the guards restore the
     /// checkpoint themselves, it returns a hold on the verified tree instead.
     pub(super) async fn restore(

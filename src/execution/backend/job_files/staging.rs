@@ -51,6 +51,8 @@ enum State {
     Preparing(Restore),
     Ready(Box<Staged>),
     Failed(Outcome),
+    /// The disk is too full for its files, so it is given back for this reason.
+    NoRoom(String),
     /// Its checkpoint is corrupt or no longer wanted, so staging begins again with the next `Start`.
     Outdated,
 }
@@ -150,6 +152,7 @@ impl JobFiles {
                 return;
             }
             Some((State::Failed(outcome), _)) => return self.end(key, outcome).await,
+            Some((State::NoRoom(why), _)) => return self.end(key, Outcome::Refused(why)).await,
             Some((State::Outdated, _)) => return self.begin(workspace, *start),
             // A newer checkpoint has become durable meanwhile, or the staged one was dropped.
             Some((State::Ready(staged), true)) if staged.restored != checkpoint_of(&start) => {
@@ -256,14 +259,21 @@ impl JobFiles {
                 Some(stage) => stage.state = state.clone(),
                 None => return,
             }
-            if let State::Failed(outcome) = state {
-                return this.end(key, outcome).await;
+            match state {
+                State::Failed(outcome) => return this.end(key, outcome).await,
+                State::NoRoom(why) => return this.end(key, Outcome::Refused(why)).await,
+                _ => {}
             }
             loop {
                 this.core.start_again(key.job).await;
                 tokio::time::sleep(TICK).await;
             }
         });
+    }
+
+    /// Whether the attempt was given back because its files did not fit.
+    pub fn lacked_room(&self, key: AttemptKey) -> bool {
+        lock(&self.stages).get(&key).is_some_and(|stage| matches!(stage.state, State::NoRoom(_)))
     }
 
     /// What the latest `Start` of an attempt that is being staged wants restored.
@@ -285,6 +295,9 @@ impl JobFiles {
             NotStaged::Outdated => State::Outdated,
             NotStaged::Unreachable(why) => State::Failed(Outcome::Refused(why)),
             NotStaged::Impossible(why) => State::Failed(Outcome::NotStarted(why)),
+            NotStaged::Failed(error) if error.kind == ErrorKind::DiskFull => {
+                State::NoRoom(format!("there is no room for the job's files: {error}"))
+            }
             NotStaged::Failed(error) => {
                 let why = format!("this cluster could not prepare the job's files: {error}");
                 // A holder may come back at any time. Other causes count towards the limit on failed starts.
@@ -357,6 +370,7 @@ impl JobFiles {
         let folder = writable_folder(workspace, start, &place).await?;
         // The checkpoint comes first, so that the files which it shares with the outputs are here already.
         let checkpoint = self.restore(workspace, start, parts).await?;
+        self.note_reserve(workspace, start).await?;
         let outputs = self.restore_outputs(workspace, start, folder.as_ref(), parts).await?;
         if workspace.shared && (start.spec.checkpointing().is_some() || start.spec.image.is_some()) {
             workspace.finish_folders(start, folder).await.map_err(NotStaged::Failed)?;
@@ -392,7 +406,7 @@ impl JobFiles {
             };
             let now = clock::now();
             if now.since(*failing_since.get_or_insert(now)) >= self.patience
-                || error.kind == ErrorKind::TooLarge
+                || matches!(error.kind, ErrorKind::TooLarge | ErrorKind::DiskFull)
             {
                 return Err(error);
             }

@@ -13,6 +13,7 @@ use starling_local::{LocalBackend, LocalConfig};
 use starling_model::config::{Config, ExtraConfig};
 use starling_model::node_health::Restrictions;
 use starling_model::{NodeCapacity, gpu};
+use starling_os::disk::DiskSpace;
 use starling_os::task;
 use starling_protocol::BackendEvent;
 use starling_protocol::data::DataEvent;
@@ -185,9 +186,9 @@ impl Machine {
         let gaps = (!status.gaps.is_empty()).then(|| status.to_string());
         let withheld = status.advice.find(exposure::WITHHELD).map(|at| status.advice[at..].to_owned());
         report.warnings = gaps.into_iter().chain(withheld).chain(self.warnings.iter().cloned()).collect();
-        let free =
-            rustix::fs::statvfs(&self.state).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        report.is_disk_full = free < self.disk_reserve.0;
+        let disk = DiskSpace::at(&self.state).unwrap_or_default();
+        report.is_disk_full = disk.free < self.disk_reserve.0;
+        report.is_out_of_inodes = disk.is_out_of_inodes;
         report.images = self.backend.images().map(|images| images.borrow().clone()).unwrap_or_default();
         self.disk.describe(report);
         report.has_results = self.workspace.has_kept_folders();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use starling_backend::Backend;
+use starling_backend::{Backend, full_disk};
 use starling_base::{CompactCollect, Instant, JobId, Span, lock};
 use starling_local::is_inferred;
 use starling_model::Outcome;
@@ -160,9 +160,12 @@ impl Ranks {
             BackendEvent::Staging { key, staging } => self.report_of(key).staging = Some(*staging),
             BackendEvent::Note { key, text } => self.report_of(key).note = Some(text),
             BackendEvent::Started { key, at } => self.report_of(key).started_at = Some(at),
-            BackendEvent::Ended { key, outcome, started_at, at } => {
+            BackendEvent::Ended { key, mut outcome, started_at, at } => {
                 let instance = self.instance.clone();
+                let lacked_room = full_disk::give_back(&self.machine.workspace, &mut outcome)
+                    || self.machine.files.lacked_room(key);
                 let report = self.report_of(key);
+                report.lacked_room = lacked_room;
                 // A copy of this machine's disk has the files of a guard that may still run on the original.
                 report.is_certain =
                     report.guard == instance || started_at.is_some() && !is_inferred(&outcome);

@@ -24,6 +24,7 @@ use starling_model::node_health::{
 };
 use starling_model::samples::{SampledAttempt, Samples, Series};
 use starling_model::{JobSpec, JobState, Outcome};
+use starling_os::retries::{self, Retry};
 use starling_os::{clock, task};
 use starling_protocol::api::{AttemptKey, ClientError, Event, NodeShare};
 use starling_protocol::{BackendCommand, BackendEvent, ClientRequest, ClientResponse, Input};
@@ -62,6 +63,7 @@ pub struct Monitor {
     state: Mutex<State>,
     /// What the file holds. Whoever changes the decisions holds this lock.
     saved: Arc<tokio::sync::Mutex<Decisions>>,
+    saving: Retry,
     /// There is news that should not wait for the next review.
     woken: Notify,
 }
@@ -86,6 +88,7 @@ impl Monitor {
             file,
             state: Mutex::new(State { tracker, attempts: Attempts::new(), applied, node_alerts: Vec::new() }),
             saved: Arc::new(saved.into()),
+            saving: Retry::new("save its cordoned nodes"),
             woken: Notify::new(),
         }))
     }
@@ -212,10 +215,15 @@ impl Monitor {
         };
         // A bad node is taken out even if the disk is full, and the next review tries to save that again.
         self.apply();
-        if decisions != *saved {
+        if decisions == *saved {
+            self.saving.clear();
+        } else {
             match self.file.commit(|| decisions.clone(), async {}).await {
                 Ok(()) => *saved = decisions,
-                Err(error) => tracing::warn!("cannot save the cordoned nodes to {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot save the cordoned nodes to {error}");
+                    self.saving.failed(&error);
+                }
             }
         }
         drop(saved);
@@ -248,6 +256,8 @@ impl Monitor {
         state.node_alerts = tickets::of_nodes(&self.cluster, &state.tracker.reports(), clock::wall());
         let problems = self.backend.machine_pools().map(|pools| pools.problems()).unwrap_or_default();
         state.node_alerts.extend(tickets::of_rentals(&self.cluster, &problems));
+        let full = self.backend.agent_disks().map(|disks| disks.full()).unwrap_or_default();
+        state.node_alerts.extend(tickets::of_full_disks(&self.cluster, &full));
     }
 
     fn repaired(&self, node: String) {
@@ -407,7 +417,8 @@ impl Monitor {
         let state = lock(&self.state);
         let idle =
             tickets::of_idle_jobs(state.attempts.values().filter_map(|attempt| attempt.sampled.as_ref()));
-        state.node_alerts.iter().cloned().chain(idle).collect()
+        let retries = tickets::of_retries(&self.cluster, &retries::failing());
+        state.node_alerts.iter().cloned().chain(retries).chain(idle).collect()
     }
 
     pub fn sampled_attempts(&self) -> Vec<SampledAttempt> {

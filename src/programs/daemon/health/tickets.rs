@@ -1,9 +1,12 @@
-//! Turns the state of nodes and idle jobs into alerts. The incident of a bad node is its repair ticket.
+//! Turns the state of nodes, idle jobs and failing work into alerts. The incident of a bad node is its repair ticket.
+
+use std::collections::BTreeMap;
 
 use starling_base::text::words;
 use starling_base::text::{count, count_as};
 use starling_base::{CompactSort, PeerName, Span, WallTime};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity};
+use starling_model::files_alert::OtherKind;
 use starling_model::node_health::{NodeCause, NodeHealth, NodeReport};
 use starling_model::samples::SampledAttempt;
 
@@ -13,6 +16,8 @@ const DOWN_AFTER: Span = Span::secs(300);
 const TICKETS_MAX: usize = 5;
 const IDLE_MAX: usize = 3;
 const RENTALS_MAX: usize = 3;
+const FULL_DISKS_MAX: usize = 3;
+const RETRIES_MAX: usize = 4;
 
 fn alert(kind: AlertKind, subject: &str, severity: Severity, text: &str) -> Alert {
     Alert {
@@ -29,6 +34,35 @@ pub fn of_rentals(cluster: &PeerName, problems: &[(String, String)]) -> Vec<Aler
         alert(AlertKind::NodeFailed, &format!("{cluster}/{name}"), Severity::Warning, text)
     };
     problems.iter().take(RENTALS_MAX).map(ticket).collect()
+}
+
+/// `full` has the agents whose disks are full, each with what is wrong.
+pub fn of_full_disks(cluster: &PeerName, full: &[(String, &str)]) -> Vec<Alert> {
+    let mut alerts = Vec::new();
+    for (name, cause) in full.iter().take(FULL_DISKS_MAX) {
+        let text = format!("node {name} at {cluster} takes no jobs: {cause}");
+        alerts.push(alert(AlertKind::Disk, &format!("{cluster}/{name}"), Severity::Warning, &text));
+    }
+    if full.len() > FULL_DISKS_MAX {
+        let more = count(full.len() - FULL_DISKS_MAX, "more node");
+        let text = format!("{cluster} has {more} with a full disk");
+        alerts.push(alert(AlertKind::Disk, cluster.as_str(), Severity::Warning, &text));
+    }
+    alerts
+}
+
+/// `failing` has the work that keeps failing, with its last error. All of it is one incident.
+pub fn of_retries(peer: &PeerName, failing: &BTreeMap<String, String>) -> Vec<Alert> {
+    let subject = OtherKind::RETRYING.subject(peer);
+    let describe = |(work, why): (&String, &String)| {
+        alert(
+            AlertKind::Other,
+            &subject,
+            Severity::Warning,
+            &format!("{peer} keeps failing to {work}: {why}"),
+        )
+    };
+    failing.iter().take(RETRIES_MAX).map(describe).collect()
 }
 
 pub fn of_nodes(cluster: &PeerName, nodes: &[NodeReport], now: WallTime) -> Vec<Alert> {

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use starling_base::{CompactSort, lock};
+use starling_os::disk::DiskSpace;
 use starling_protocol::disks::MachineStorage;
 use starling_protocol::storage::SpaceUse;
 use starling_supervisor::attempt_keys::parse_key_of;
@@ -86,10 +87,10 @@ pub(super) fn measure(files: &JobFiles, disk: &Leftovers) -> MachineStorage {
     let mut uses: Vec<_> =
         uses.map(|((tenant, kind), bytes)| SpaceUse { tenant, kind: kind.into(), bytes }).collect();
     uses.compact_sort_by_key(|used| std::cmp::Reverse(used.bytes));
-    let whole = rustix::fs::statvfs(state).ok();
+    let whole = DiskSpace::at(state).unwrap_or_default();
     MachineStorage {
-        total_bytes: whole.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
-        free_bytes: whole.as_ref().map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+        total_bytes: whole.total,
+        free_bytes: whole.free,
         uses,
         partial: budget == 0,
         ..MachineStorage::default()
