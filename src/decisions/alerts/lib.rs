@@ -16,6 +16,8 @@ mod services;
 mod tests;
 
 pub use book::{Book, Incident, Turn};
-pub use observe::{Facts, Seen, TenantUse, Window, of_links, of_members, of_self, renewal_overdue};
+pub use observe::{
+    Facts, Seen, TenantUse, Window, full_disk_text, of_links, of_members, of_self, renewal_overdue,
+};
 pub use send::{Due, Line, Look, Marks, Silences, order};
 pub use services::{RecentRequests, ServiceHealth, is_about_service, of_services};

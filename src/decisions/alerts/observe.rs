@@ -84,7 +84,7 @@ fn said<'a>(name: &'a PeerName, member: &'a MemberView) -> impl Iterator<Item = 
         // Another peer has taken over the services of one that is not alive.
         kind if is_about_service(kind) => (member.liveness == Liveness::Alive).then(|| a.clone()),
         AlertKind::JobIdle => (member.liveness == Liveness::Alive).then(|| a.clone()),
-        AlertKind::NodeFailed | AlertKind::NodeDegraded
+        AlertKind::NodeFailed | AlertKind::NodeDegraded | AlertKind::Disk
             if a.subject.split('/').next() == Some(name.as_str()) =>
         {
             Some(a.clone())
@@ -198,6 +198,15 @@ pub fn renewal_overdue(left: Span, lifetime: Span) -> bool {
     left < lifetime.scale(1, 6)
 }
 
+/// What to say of a peer's full disk. One without free inodes reports no free bytes.
+pub fn full_disk_text(free: Option<Bytes>) -> &'static str {
+    if free == Some(Bytes(0)) {
+        "its disk is nearly full, or out of inodes"
+    } else {
+        "its disk is nearly full"
+    }
+}
+
 /// What is wrong with the peer itself.
 pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert> {
     use Severity::{Critical, Info, Warning};
@@ -247,8 +256,8 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
         add(AlertKind::Contact, Critical, format!("{me} has not renewed its lease for {age}"));
     }
     match facts.disk_free {
-        _ if facts.disk_full => {
-            add(AlertKind::Disk, Critical, format!("{me} refuses new jobs: its disk is nearly full"));
+        free if facts.disk_full => {
+            add(AlertKind::Disk, Critical, format!("{me} refuses new jobs: {}", full_disk_text(free)));
         }
         Some(free) if free < rules.disk_low => {
             add(AlertKind::Disk, Warning, format!("the disk of {me} has only {free} free"));

@@ -1015,6 +1015,11 @@ impl JobRecord {
                     at,
                 );
             }
+            Outcome::Stopped(why)
+                if StopCause::of(&why) == StopCause::DiskFull && self.keeps_meeting_full_disks() =>
+            {
+                self.fail(format!("may be filling the disks itself, because again at {cluster} {why}"), at);
+            }
             Outcome::Stopped(why) => {
                 self.reason =
                     format!("stopped at {cluster} ({why}); runs again from {}", self.goes_on_from());

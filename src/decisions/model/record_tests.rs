@@ -391,6 +391,18 @@ fn early_stops_back_off_and_hold_the_job_unless_it_makes_progress_or_gives_way()
     }
 }
 
+#[test]
+fn full_disks_cost_no_retry_at_first_and_then_fail_the_job_whatever_its_progress() {
+    let stop = |job| ended_after(job, 3_600, StopCause::DiskFull.outcome());
+    let mut job = record("run: x");
+    for _ in 0..3 {
+        job = stop(job);
+        assert_eq!((job.state, job.failures), (JobState::Pending, 0));
+    }
+    let job = stop(ended_after(job, 3_600, StopCause::Drain.outcome()));
+    assert_eq!(job.state, JobState::Failed, "{}", job.reason);
+}
+
 /// Nobody honest gets there; a member that lies may send such a record, and must not stop the peer.
 #[test]
 fn numbers_at_their_end_neither_wrap_nor_repeat() {

@@ -13,6 +13,8 @@ pub const BACK_OFF_MAX: Span = Span::secs(300);
 pub const STABLE_AFTER: Span = Span::secs(600);
 /// A job is held after this many early stops in a row.
 pub const STOPS_MAX: usize = 10;
+/// A job runs again after so many full disks without spending a retry. After that, it is more likely their cause.
+const FULL_DISKS_MAX: usize = 3;
 /// A cluster that could not start a job this often is asked again only when no other is left.
 const RULED_OUT_AFTER: usize = 2;
 
@@ -96,6 +98,13 @@ impl JobRecord {
         let why = format!("{stops} attempts in a row were stopped early, the last at {cluster} ({why})");
         self.reason = format!("held: {why}; starling job release ID lets it run again");
         self.held = Some(why);
+    }
+
+    /// Whether the job has met too many full disks. Checkpoints do not reset this count, because a job may save and then
+    /// fill the disk.
+    pub(super) fn keeps_meeting_full_disks(&self) -> bool {
+        let causes = self.attempts.iter().filter_map(|attempt| attempt.outcome.as_ref()?.stop_cause());
+        causes.filter(|cause| *cause == StopCause::DiskFull).count() > FULL_DISKS_MAX
     }
 
     /// Whether the last attempt has run a script that must not start from the beginning again.

@@ -30,6 +30,8 @@ pub enum StopCause {
     Other,
     /// It has stored checkpoints, and met a time limit that its cluster has set.
     SiteLimit,
+    /// It has checkpoints, and failed on a disk that others had filled.
+    DiskFull,
 }
 
 /// Each cause's own words come before those of the backends that mean the same.
@@ -45,6 +47,7 @@ const OPENINGS: &[(StopCause, &str)] = &[
     (StopCause::LeaseExpired, "lost contact"),
     (StopCause::Stalled, "no progress within stall_timeout"),
     (StopCause::SiteLimit, "time limit"),
+    (StopCause::DiskFull, "the disk was full"),
 ];
 
 impl StopCause {

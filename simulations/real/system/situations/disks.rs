@@ -110,3 +110,63 @@ fn outputs_that_do_not_fit_on_the_head_stay_on_their_machine_until_there_is_room
     cli_at(lab.folder.path(), state, &["get", &id, "got"]).ok();
     assert_eq!(fs::metadata(lab.folder.path().join("got/data")).expect("the output").len(), 4 << 20);
 }
+
+/// Leaves the disk this many free inodes.
+fn limit_inodes(disk: &SmallDisk, free: u64) {
+    let space = rustix::fs::statvfs(&disk.0).expect("measured");
+    let options = format!("remount,nr_inodes={}", space.f_files - space.f_ffree + free);
+    let done = std::process::Command::new("mount").args(["-o", &options]).arg(&disk.0).status();
+    assert!(done.expect("mount runs").success());
+}
+
+#[test]
+fn a_machine_without_room_gives_a_job_back_and_one_without_inodes_is_reported() {
+    let (mut lab, disk) = lab(SMALL_RESERVE);
+    let state = &lab.peer.state.clone();
+    let project = tempfile::tempdir().expect("a folder");
+    for number in 0..400 {
+        fs::write(project.path().join(format!("file-{number}")), number.to_string()).expect("written");
+    }
+    limit_inodes(&disk, 300);
+    let started = cli_at(project.path(), state, &["--json", "run", "--", "cat", "file-7"]).ok().json();
+    let id = started["id"].as_str().expect("an id");
+    says(state, &["why", id], "node m0: there is no room for the job's files");
+    lab.add();
+    let job = succeeded(state, id);
+    let mut attempts = job["attempts"].as_array().expect("attempts").iter().rev();
+    assert_eq!(attempts.next().expect("the last one")["nodes"], "m1");
+    assert!(attempts.all(|attempt| attempt["outcome"]["kind"] == "refused"), "{job:#}");
+
+    limit_inodes(&disk, 10);
+    for command in [&["doctor"][..], &["incident", "list"]] {
+        says(state, command, "node m0 at lab takes no jobs: its disk has no free inodes");
+    }
+}
+
+#[test]
+fn a_job_moves_off_a_disk_that_another_program_fills_and_keeps_its_good_checkpoint() {
+    let (mut lab, disk) = lab(SMALL_RESERVE);
+    let state = &lab.peer.state.clone();
+    let run = |script: &str| {
+        submit(state, &serde_json::json!({ "checkpoint": { "every": "1s" }, "run": script }).to_string())
+    };
+    for own_fault in ["exit 1", "cat /dev/zero >scratch"] {
+        let job = ended(state, &run(own_fault));
+        assert_eq!((&job["state"], &job["epoch"]), (&"failed".into(), &1.into()), "{job:#}");
+    }
+    // The second save is cut short after its first line, in a format that does not show it.
+    let id = run(r#"cd $CHECKPOINT_PATH
+        [ ! -e save ] || { echo "restored $(head -n 1 save)"; exit 0; }
+        echo good >save
+        until [ $(stat -f -c %a .) = 0 ]; do sleep 0.1; done
+        { echo cut short; head -c 32M /dev/zero; } >save"#);
+    says(state, &["checkpoint", "list", &id], "1.1");
+    lab.add();
+    let mut filler = fs::File::create(disk.0.join("filler")).expect("a file");
+    poll("the job has moved", || {
+        while std::io::Write::write_all(&mut filler, &[1; 4 << 10]).is_ok() {}
+        let job = job(state, &id)?;
+        expect(job["state"] == "succeeded", job)
+    });
+    says(state, &["logs", &id], "restored good");
+}

@@ -10,6 +10,7 @@ use starling_base::{CompactCollect, Instant, JobId, Span, lock};
 use starling_local::is_inferred;
 use starling_model::Outcome;
 use starling_model::flow::{Class, Flow};
+use starling_model::stop_cause::StopCause;
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StopReason};
 use starling_protocol::prefetch::Prefetch;
@@ -163,7 +164,8 @@ impl Ranks {
             BackendEvent::Ended { key, mut outcome, started_at, at } => {
                 let instance = self.instance.clone();
                 let lacked_room = full_disk::give_back(&self.machine.workspace, &mut outcome)
-                    || self.machine.files.lacked_room(key);
+                    || self.machine.files.lacked_room(key)
+                    || outcome.stop_cause() == Some(StopCause::DiskFull);
                 let report = self.report_of(key);
                 report.lacked_room = lacked_room;
                 // A copy of this machine's disk has the files of a guard that may still run on the original.

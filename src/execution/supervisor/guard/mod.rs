@@ -13,6 +13,7 @@ mod container_watch;
 pub mod courier;
 mod deadline;
 mod forwarder;
+mod full_disk;
 mod group_addresses;
 pub mod init;
 pub(crate) mod last_sync;
@@ -252,6 +253,7 @@ struct Guard {
     /// Its containers are not known to have stopped, so it must not report an end, even if its folder comes back.
     has_left_containers: bool,
     watcher: checkpoints::Watching,
+    disk: full_disk::DiskWatch,
     pauses: pauses::Pauses,
     lease_pause: lease_pause::LeasePause,
     running_since: Option<(Instant, WallTime)>,
@@ -318,6 +320,7 @@ impl Guard {
             has_forked: false,
             has_left_containers: false,
             watcher: Default::default(),
+            disk: Default::default(),
             pauses: Default::default(),
             lease_pause: Default::default(),
             running_since: None,
@@ -404,6 +407,7 @@ impl Guard {
             short_tmp::remove(self.dir.path());
         }
         self.log_notices();
+        self.allow_for_full_disk(ending);
         self.note_exit(ending);
         self.warn_of_unfinished_streams();
         crate::other_user::hand_back(&self.dir);
@@ -611,6 +615,7 @@ impl Guard {
                 now,
             );
         }
+        self.look_at_disk(now);
         self.look_for_leader(now);
         self.look_for_site_stops(now);
         self.give_up_late_start(now);

@@ -73,7 +73,10 @@ impl Guard {
             Outcome::TimedOut => self.spec.options().continue_at_limit,
             Outcome::NotStarted(_) => matches!(self.dir.stop(), Ok(Some(_))),
             _ => outcome.stop_cause().is_some_and(|cause| {
-                !matches!(cause, StopCause::Stalled | StopCause::LeaseExpired | StopCause::Other)
+                !matches!(
+                    cause,
+                    StopCause::Stalled | StopCause::LeaseExpired | StopCause::DiskFull | StopCause::Other
+                )
             }),
         };
         // A launcher knows only srun's exit code, so the node that ended first decides.

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use starling_alerts::full_disk_text;
 use starling_base::text::{count, count_as};
 use starling_base::{CompactCollect, CompactSort, PeerName};
 use starling_client::documents::{
@@ -27,6 +28,7 @@ use starling_client::documents::{
 use starling_model::JobState;
 use starling_model::alert::{Alert, AlertKind};
 use starling_model::check::{Check, Verdict};
+use starling_model::files_alert::OtherKind;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_os::task;
 use starling_protocol::api::JobFilter;
@@ -104,6 +106,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(diagnosis.iter().flat_map(|own| files::check(&view, &me.name, own)));
     findings.extend(diagnosis.iter().flat_map(|own| files::room(&view, &me.name, own)));
     findings.extend(alerted(&view));
+    findings.extend(retrying(&view));
     findings.extend(broken);
     findings.extend(refusal);
     findings.extend(isolation(&api).await);
@@ -178,6 +181,22 @@ async fn broken_reservations(api: &Api) -> Option<Finding> {
     (!text.is_empty()).then(|| finding(Weight::Warn, "reservations", text, todo))
 }
 
+fn alerts_of_live_members(view: &View) -> impl Iterator<Item = (&MemberView, &Alert)> {
+    view.members.values().filter(|member| member.liveness == Liveness::Alive).flat_map(|member| {
+        let told = member.report.iter().filter_map(|report| report.alerts.as_ref());
+        told.flat_map(|told| &told.own).map(move |alert| (member, alert))
+    })
+}
+
+/// The background work that keeps failing at any live member.
+fn retrying(view: &View) -> Option<Finding> {
+    let alerts = alerts_of_live_members(view).map(|(_, alert)| alert);
+    let failing =
+        alerts.filter(|alert| OtherKind::of_alert(alert.kind, &alert.subject) == Some(OtherKind::RETRYING));
+    let text = few(failing.map(|alert| &alert.text));
+    (!text.is_empty()).then(|| finding(Weight::Warn, "retries", text, OtherKind::RETRYING.todo))
+}
+
 /// What live members say is in the way of jobs, where no other check looks.
 fn alerted(view: &View) -> impl Iterator<Item = Finding> {
     let kinds = [
@@ -186,13 +205,13 @@ fn alerted(view: &View) -> impl Iterator<Item = Finding> {
         (AlertKind::Quota, "quotas", Weight::Note),
     ];
     kinds.into_iter().filter_map(|(kind, about, weight)| {
-        // A member with a full disk is reported as closed.
-        let members = view.members.values().filter(|m| m.liveness == Liveness::Alive && !m.disk_full());
-        let alerts = members.filter_map(|m| m.report.as_ref()?.alerts.as_ref()).flat_map(|told| &told.own);
-        let texts: BTreeMap<_, _> = alerts
-            .filter(|alert| alert.kind == kind)
-            .map(|alert| (&alert.subject, &alert.text))
-            .compact_collect();
+        let mut texts = BTreeMap::new();
+        for (member, alert) in alerts_of_live_members(view).filter(|(_, alert)| alert.kind == kind) {
+            // A member with a full disk is reported as closed.
+            if !(kind == AlertKind::Disk && member.disk_full() && alert.subject == member.peer.as_str()) {
+                texts.insert(&alert.subject, &alert.text);
+            }
+        }
         (!texts.is_empty()).then(|| finding(weight, about, few(texts.values()), kind.todo()))
     })
 }
@@ -302,7 +321,11 @@ fn closed(member: &MemberView, me: &PeerName, own: Option<&Diagnosis>) -> Option
         false => alert_of(member, AlertKind::BackendClosed).is_some(),
     };
     let (weight, why, todo) = if member.disk_full() {
-        (Weight::Bad, "its disk is nearly full", AlertKind::Disk.todo().to_owned())
+        (
+            Weight::Bad,
+            full_disk_text(report.health.as_ref().map(|health| health.disk_free)),
+            AlertKind::Disk.todo().to_owned(),
+        )
     } else if member.draining {
         (
             Weight::Note,

@@ -135,7 +135,7 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
     if api.handle.view().members.get(cluster)?.disk_full() {
         return Some(
             "`starling storage show` shows what takes the space, `starling job rm ID` deletes an ended job, and \
-             an administrator can empty a tenant's home with `starling storage clean`"
+             an administrator can empty a tenant's home with `starling storage clean`. A disk without free inodes counts as full"
                 .into(),
         );
     }

@@ -7,6 +7,7 @@ use starling_base::{Epoch, WallTime};
 use starling_model::feature::Feature;
 use starling_model::spec::{JobSpec, Run};
 use starling_model::staging::{Part, PartKind, PartState};
+use starling_model::stop_cause::StopCause;
 use starling_model::{Outcome, gpu};
 use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_protocol::on_demand::is_rental;
@@ -449,12 +450,13 @@ impl Coordinator {
     }
 }
 
-/// Whether a recent attempt of the job failed to start or was lost at this cluster.
+/// Whether a recent attempt of the job failed to start, met a full disk or was lost at this cluster.
 fn failed_lately(cx: &Context, record: &JobRecord, cluster: &PeerName) -> bool {
     // The back-off must not use up the time in which other clusters are preferred.
     let (now, lately) = (cx.now.wall.0, FAILED_FOR_MS.saturating_add(record.hold.as_millis()));
     record.attempts.iter().rev().take(3).any(|a| {
-        let bad = matches!(a.outcome, Some(Outcome::NotStarted(_) | Outcome::Refused(_) | Outcome::Lost));
+        let bad = matches!(a.outcome, Some(Outcome::NotStarted(_) | Outcome::Refused(_) | Outcome::Lost))
+            || a.outcome.as_ref().and_then(Outcome::stop_cause) == Some(StopCause::DiskFull);
         bad && a.cluster == *cluster && a.ended_at.is_some_and(|at| now.abs_diff(at.0) < lately)
     })
 }

@@ -208,6 +208,28 @@ fn the_hint_for_a_closed_cluster_fits_the_cause() {
 }
 
 #[test]
+fn failing_work_and_full_agents_of_another_peer_are_named_even_if_its_own_disk_is_full() {
+    let mut view = view_of_two();
+    assert_eq!((retrying(&view), alerted(&view).count()), (None, 0));
+    let alert = |kind, subject: &str, text: &str| Alert {
+        kind,
+        subject: subject.into(),
+        severity: Severity::Warning,
+        text: text.into(),
+    };
+    let own = vec![
+        alert(AlertKind::Disk, "b", "own disk"),
+        alert(AlertKind::Disk, "b/m0", "agent's disk"),
+        alert(AlertKind::Other, &OtherKind::RETRYING.subject(&name("b")), "mail"),
+        alert(AlertKind::Other, "files-short/b", "copies"),
+    ];
+    report(&mut view, "b").alerts = Some(Arc::new(AlertsReport { own, ..AlertsReport::default() }));
+    report(&mut view, "b").health = Some(HealthReport { disk_full: true, ..HealthReport::default() });
+    let texts: Vec<String> = alerted(&view).chain(retrying(&view)).map(|found| found.text).collect();
+    assert_eq!(texts, ["agent's disk", "mail"]);
+}
+
+#[test]
 fn the_size_is_judged_with_the_number_of_replicas() {
     for (members, replicas, weight, text) in [
         (1, 3, Weight::Note, "one peer"),
