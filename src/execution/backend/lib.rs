@@ -77,7 +77,7 @@ pub trait AgentDisks: Sync {
         &self,
         key: AttemptKey,
         nodes: &str,
-    ) -> Result<Vec<(Option<u32>, starling_data::Hold)>, starling_data::Error>;
+    ) -> Result<job_files::RankTrees, starling_data::Error>;
     /// The counters that machines have sent lately, with their names.
     fn counters(&self) -> Vec<(String, Arc<machine_counters::MachineCounters>)>;
 }

@@ -4,12 +4,14 @@
 //! after the job's last process, its guard syncs them and then leaves the note `synced`. Without that note, the files
 //! count only while the machine that wrote them has stayed up. Every function blocks.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
-use starling_os::{clock, nfs};
+use starling_os::{clock, nfs, shared_folder};
 
-use crate::files::{AttemptDir, private_file, read_json, sync, write_json};
+use crate::files::{AttemptDir, private_file, read_json, sync, write_json_unsynced};
 
 /// The guard's note. It is empty, so that it needs no sync of its own.
 const SYNCED: &str = "synced";
@@ -18,23 +20,20 @@ const WRITTEN: &str = "synced-files";
 /// An empty file that says what no boot id shows: that a Slurm node has failed, or a sync.
 const DOUBTED: &str = "unsynced";
 
-/// Which files of a working folder its guard has synced.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum SyncedFiles {
-    /// All that can become outputs or a checkpoint.
-    All,
-    /// Those that the job has written. Syncing its untouched code too would cost a short job more than its run.
-    Written(Vec<PathBuf>),
+/// Leaves the guard's note. The end, which the guard writes next, makes its name durable.
+pub(crate) fn note(dir: &AttemptDir) -> io::Result<()> {
+    private_file(&dir.file(SYNCED)).map(drop)
 }
 
-/// Leaves the guard's note. The end, which the guard writes next, makes its name durable.
-pub(crate) fn note(dir: &AttemptDir, files: &SyncedFiles) -> io::Result<()> {
-    match files {
-        SyncedFiles::All => {}
-        SyncedFiles::Written(paths) if paths.is_empty() => drop(private_file(&dir.file(WRITTEN))?),
-        SyncedFiles::Written(paths) => write_json(&dir.file(WRITTEN), paths)?,
+/// Says that only these files of the working folder will be synced, because the rest is untouched code. Returns the
+/// list if it must be synced with them.
+pub(crate) fn list_written(dir: &AttemptDir, paths: &BTreeSet<PathBuf>) -> io::Result<Option<File>> {
+    let list = dir.file(WRITTEN);
+    if paths.is_empty() {
+        return private_file(&list).map(|_| None);
     }
-    private_file(&dir.file(SYNCED)).map(drop)
+    write_json_unsynced(&list, paths)?;
+    shared_folder::open_file(&list).map(Some)
 }
 
 /// The files that the job wrote, if its guard has synced only those.

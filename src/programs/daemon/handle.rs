@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling_backend::Backend;
+use starling_backend::job_files::{RankTrees, serve_unsynced_files, store_live_paths};
 use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_controllers::decisions::DecisionFile;
@@ -366,17 +367,11 @@ impl PeerHandle for DaemonHandle {
         limits: starling_data::Limits,
     ) -> Result<starling_model::files::Tree, String> {
         let (backend, store) = (self.parts.backend.clone(), self.parts.data.store());
-        let stored = starling_backend::job_files::store_live_paths(backend, store, limits, key, spec, paths);
-        stored.await.map_err(|error| error.message)
+        store_live_paths(backend, store, limits, key, spec, paths).await.map_err(|error| error.message)
     }
 
-    async fn serve_unsynced_files(
-        &self,
-        key: AttemptKey,
-        nodes: &str,
-    ) -> Result<Vec<(Option<u32>, starling_data::Hold)>, String> {
-        let (backend, store) = (self.parts.backend.clone(), self.parts.data.store());
-        let served = starling_backend::job_files::serve_unsynced_files(backend, store, key, nodes);
+    async fn serve_unsynced_files(&self, key: AttemptKey, nodes: &str) -> Result<RankTrees, String> {
+        let served = serve_unsynced_files(self.parts.backend.clone(), self.parts.data.store(), key, nodes);
         served.await.map_err(|error| error.message)
     }
 

@@ -47,7 +47,7 @@ pub use self::disk::{DiskMeter, Measurement};
 use self::leftovers::Leftovers;
 use self::staging::Stage;
 pub use self::staging::run_in;
-pub use self::unsynced::serve_unsynced_files;
+pub use self::unsynced::{RankTrees, serve_unsynced_files};
 use crate::Backend;
 use crate::checkpoints::CheckpointReporter;
 

@@ -16,6 +16,9 @@ use crate::Backend;
 
 const PATH_BYTES_MAX: usize = 120;
 
+/// Trees, each with its rank if the ranks had folders of their own.
+pub type RankTrees = Vec<(Option<u32>, Hold)>;
+
 /// Why an attempt hands over no outputs, if its files were not synced. Blocks.
 pub(super) fn loss(
     workspace: &Workspace,
@@ -76,14 +79,14 @@ impl JobFiles {
     }
 }
 
-/// Makes what an unsynced attempt has left readable through the store. Each tree comes with its rank, if the ranks had
-/// folders of their own. `nodes` names those on which the attempt ran. Run it on the runtime for bulk work.
+/// Makes what an unsynced attempt has left readable through the store. `nodes` names those on which the attempt ran.
+/// Run it on the runtime for bulk work.
 pub async fn serve_unsynced_files(
     backend: Arc<dyn Backend>,
     store: &Store,
     key: AttemptKey,
     nodes: &str,
-) -> Result<Vec<(Option<u32>, Hold)>, Error> {
+) -> Result<RankTrees, Error> {
     if let Some(agents) = backend.agent_disks() {
         return agents.fetch_unsynced(key, nodes).await;
     }

@@ -7,16 +7,18 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 
 use rustix::io::Errno;
-use starling_base::{Span, WallTime};
+use starling_base::{Span, WallTime, lock};
 use starling_data::{Kind, ListedOutput, Manifest, OutputListing};
 use starling_model::reserved::Environment;
 use starling_os::{clock, shared_folder};
 
 use super::{Guard, checkpoints, logs, output_files};
-use crate::synced::{self, SyncedFiles};
+use crate::files::AttemptDir;
+use crate::synced;
 use crate::workspace::folder::home_of;
 use crate::workspace::{MANIFEST, RESTORED};
 
@@ -24,11 +26,13 @@ use crate::workspace::{MANIFEST, RESTORED};
 pub(crate) const OUTPUTS_VARIABLE: &str = "STARLING_GUARD_OUTPUTS";
 /// With more files, one sync of their file system is much faster. The store would make one for so many too.
 const SYNCED_SINGLY_MAX: usize = 128;
+const SYNCS_AT_ONCE: usize = 16;
 /// How often the guard gives its signs of life meanwhile.
 const LOOK_EVERY: Span = Span::millis(20);
 
 /// Where an attempt's results lie.
 struct Results {
+    dir: AttemptDir,
     workdir: PathBuf,
     /// The folder above it, if it was made for the attempt.
     home: Option<PathBuf>,
@@ -36,16 +40,14 @@ struct Results {
     named: Vec<PathBuf>,
     /// Its kept folders, and a script's output files.
     others: Vec<PathBuf>,
-    /// The file that has the names of those output files.
-    names: PathBuf,
     /// What the job sees of its spool.
     spool: Option<PathBuf>,
 }
 
-/// The thread that syncs. It is started before the job, because no thread can be started after the sandbox.
+/// The thread that syncs. It is started before the job, because the guard's own can start no thread after the sandbox.
 pub(super) struct Syncer {
     work: SyncSender<(Results, WallTime)>,
-    done: Receiver<io::Result<SyncedFiles>>,
+    done: Receiver<io::Result<()>>,
 }
 
 impl Guard {
@@ -61,11 +63,11 @@ impl Guard {
         let mut others = output_files::names(&self.dir);
         others.extend(self.spec.options().checkpoint_paths.into_iter().map(PathBuf::from));
         let results = Results {
+            dir: self.dir.clone(),
             workdir: self.spec.workdir.clone(),
             home: home_of(&self.spec.workdir).map(Path::to_owned),
             named: output_files::fill_in(&self.dir, &named),
             others,
-            names: self.dir.file(output_files::NAMES),
             spool: share.map(|share| share.spool.shared()),
         };
         let has_folder = results.home.is_some() || results.spool.is_some();
@@ -74,7 +76,7 @@ impl Guard {
 
     /// A guard that asks its peer for its lease must go on asking during a long sync, or its attempt is given up.
     pub(super) fn start_syncer(&mut self) -> io::Result<()> {
-        if self.asker.is_none() {
+        if self.asker.is_none() && self.results().is_none() {
             return Ok(());
         }
         let (work, asked) = mpsc::sync_channel::<(Results, WallTime)>(1);
@@ -96,13 +98,13 @@ impl Guard {
             return;
         }
         let outcome = match (self.results(), self.syncer.take()) {
-            (None, _) => Ok(SyncedFiles::All),
+            (None, _) => Ok(()),
             (Some(results), None) => results.sync(started_at),
             (Some(results), Some(syncer)) => self.await_syncer(&syncer, results, started_at),
         };
         let error = match outcome {
             // Without the note, the files still count until the machine restarts.
-            Ok(files) => return drop(synced::note(&self.dir, &files)),
+            Ok(()) => return drop(synced::note(&self.dir)),
             Err(error) => error,
         };
         logs::note(&format!("the files of {} could not be synced: {error}", self.spec.key));
@@ -112,12 +114,7 @@ impl Guard {
         }
     }
 
-    fn await_syncer(
-        &mut self,
-        syncer: &Syncer,
-        results: Results,
-        started_at: WallTime,
-    ) -> io::Result<SyncedFiles> {
+    fn await_syncer(&mut self, syncer: &Syncer, results: Results, started_at: WallTime) -> io::Result<()> {
         syncer.work.send((results, started_at)).map_err(|error| io::Error::other(error.to_string()))?;
         loop {
             match syncer.done.recv_timeout(LOOK_EVERY.to_std()) {
@@ -139,25 +136,28 @@ impl Guard {
 }
 
 impl Results {
-    fn sync(&self, started_at: WallTime) -> io::Result<SyncedFiles> {
+    fn sync(&self, started_at: WallTime) -> io::Result<()> {
         if let Some(spool) = &self.spool {
             sync_spool(spool)?;
         }
-        sync_opened(shared_folder::open_file(&self.names))?;
         if !self.workdir.is_dir() {
-            return Ok(SyncedFiles::All);
+            return Ok(());
         }
-        let paths = [&self.named[..], &self.others].concat();
-        let mut files = Files::of(&self.workdir, &paths)?;
+        let mut files = Files::of(&self.workdir, &[&self.named[..], &self.others].concat())?;
+        files.notes.extend(shared_folder::open_file(&self.dir.file(output_files::NAMES)));
         // Every new file is an output unless the job names its outputs, and has written them all.
         let takes_new_files = |home: &Path| {
             self.named.is_empty() && home.join(MANIFEST).exists()
                 || self.named.iter().any(|path| !self.workdir.join(path).exists())
         };
-        let home = match &self.home {
-            Some(home) if takes_new_files(home) => home,
-            _ => return files.sync().map(|_| SyncedFiles::All),
-        };
+        if let Some(home) = self.home.as_ref().filter(|home| takes_new_files(home)) {
+            self.add_new_files(&mut files, home, started_at)?;
+        }
+        files.sync()
+    }
+
+    /// Leaves out untouched code where it can, because syncing that would cost a short job more than its run.
+    fn add_new_files(&self, files: &mut Files<'_>, home: &Path, started_at: WallTime) -> io::Result<()> {
         let (listing, all) = OutputListing::of(&self.workdir, &[], &[]).map_err(io::Error::other)?;
         files.is_partial |= listing.is_partial();
         let code = Code::read(home, started_at);
@@ -171,14 +171,18 @@ impl Results {
         }
         // The list of written files is read like named outputs, so a link in it would lead to code that is not synced.
         let fits_list = |path: &PathBuf| path.to_str().is_some() && !self.workdir.join(path).is_symlink();
-        if code.is_some() && files.paths.len() <= SYNCED_SINGLY_MAX && files.paths.iter().all(fits_list) {
-            let synced_all = files.sync()?;
-            return Ok(if synced_all { SyncedFiles::All } else { SyncedFiles::Written(files.into_paths()) });
+        if code.is_some()
+            && files.are_few()
+            && files.paths.iter().all(fits_list)
+            // On a full disk, there is no room for the list.
+            && let Ok(list) = synced::list_written(&self.dir, &files.paths)
+        {
+            files.notes.extend(list);
+            return Ok(());
         }
         files.paths.extend(untouched);
-        files.sync()?;
-        sync_opened(File::open(home.join(MANIFEST)))?;
-        Ok(SyncedFiles::All)
+        files.notes.extend(File::open(home.join(MANIFEST)));
+        Ok(())
     }
 }
 
@@ -222,6 +226,8 @@ struct Files<'a> {
     root: &'a Path,
     listing: OutputListing,
     paths: BTreeSet<PathBuf>,
+    /// What else is read with them after a restart.
+    notes: Vec<File>,
     /// There may be more, in folders that cannot be read.
     is_partial: bool,
 }
@@ -235,39 +241,60 @@ impl<'a> Files<'a> {
         let (listing, files) = OutputListing::of(root, paths, except).map_err(io::Error::other)?;
         let mut paths = BTreeSet::new();
         paths.extend(files.into_iter().map(|file| file.path));
-        Ok(Self { root, is_partial: listing.is_partial(), listing, paths })
+        Ok(Self { root, is_partial: listing.is_partial(), listing, paths, notes: Vec::new() })
     }
 
-    /// Syncs them and the folders that name them. Returns true if it has synced their whole file system instead.
-    fn sync(&mut self) -> io::Result<bool> {
-        if !self.is_partial && self.paths.len() <= SYNCED_SINGLY_MAX {
+    fn are_few(&self) -> bool {
+        !self.is_partial && self.paths.len() <= SYNCED_SINGLY_MAX
+    }
+
+    /// Syncs them and the folders that name them, or else their whole file system.
+    fn sync(mut self) -> io::Result<()> {
+        if self.are_few() {
             match self.sync_singly() {
                 // A container has written them as another user.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                singly => return singly.map(|()| false),
+                singly => return singly,
             }
         }
         // Its error may be about another job's file, so it casts no doubt on these.
         rustix::fs::syncfs(File::open(self.root)?).map_err(|error| io::Error::other(error.to_string()))?;
-        Ok(true)
+        self.notes.iter().try_for_each(File::sync_all)
     }
 
     fn sync_singly(&mut self) -> io::Result<()> {
-        let mut folders = BTreeSet::new();
-        for path in &self.paths {
-            sync_opened(self.listing.open(path))?;
-            folders.extend(path.ancestors().skip(1));
-        }
-        for folder in folders {
-            let is_root = folder.as_os_str().is_empty();
-            sync_opened(if is_root { File::open(self.root) } else { self.listing.open(folder) })?;
-        }
-        Ok(())
+        let mut all = BTreeSet::new();
+        all.extend(self.paths.iter().flat_map(|path| path.ancestors()));
+        let count = all.len() + self.notes.len();
+        let open = |path: &Path| {
+            if path.as_os_str().is_empty() { File::open(self.root) } else { self.listing.open(path) }
+        };
+        sync_at_once(all.into_iter().map(open).chain(self.notes.iter().map(File::try_clone)), count)
     }
+}
 
-    fn into_paths(self) -> Vec<PathBuf> {
-        Vec::from_iter(self.paths)
-    }
+/// A disk answers many syncs that wait together with one flush.
+fn sync_at_once(files: impl Iterator<Item = io::Result<File>> + Send, count: usize) -> io::Result<()> {
+    let files = Mutex::new(files);
+    let work = || {
+        loop {
+            let Some(file) = lock(&files).next() else { return Ok(()) };
+            sync_opened(file)?;
+        }
+    };
+    std::thread::scope(|scope| {
+        let mut helpers = Vec::new();
+        for _ in 1..count.min(SYNCS_AT_ONCE) {
+            // The others do the share of a thread that cannot be started.
+            helpers.extend(std::thread::Builder::new().spawn_scoped(scope, work));
+        }
+        let mut outcome = work();
+        for helper in helpers {
+            outcome =
+                outcome.and(helper.join().unwrap_or_else(|_| Err(io::Error::other("a thread has failed"))));
+        }
+        outcome
+    })
 }
 
 /// Syncs the checkpoint folder, and the values from which the last snapshot learns how the job ended. The snapshots in
@@ -281,10 +308,9 @@ fn sync_spool(shared: &Path) -> io::Result<()> {
         }
     }
     let mut files = Files::of(shared, &paths)?;
-    if !files.sync()? {
-        sync_opened(files.listing.open(values))?;
-    }
-    Ok(())
+    // The smaller values are links, which go with their folder.
+    files.paths.insert(values.into());
+    files.sync()
 }
 
 /// A link has no content of its own, and another node's rank may still delete files. Some file systems sync no folders.
