@@ -9,8 +9,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use starling_data::SEALED_BYTES_MIN;
-use starling_os::nfs;
 use starling_os::shared_folder::Pinned;
+use starling_os::{clock, nfs};
 
 use crate::dir::{self, Dir};
 use crate::instant::{self, Before};
@@ -21,6 +21,8 @@ use crate::{CACHE, SPOOL, Spool, restored, times};
 
 /// Where a snapshot is built.
 pub(crate) const PARTIAL: &str = "partial";
+/// Holds the boot id of the machine that has put copies into the cache, until they are synced with a snapshot.
+pub(crate) const UNSYNCED_IN: &str = "cache-unsynced-in";
 /// With more files, one sync of the whole file system is faster than one of each file.
 const SYNCED_SINGLY_MAX: u64 = 1_000;
 
@@ -54,6 +56,16 @@ pub(crate) fn pruned_cache(survey: &Survey, spool: &Dir) -> io::Result<Dir> {
     let mut versions: HashSet<OsString> = survey.0.iter().map(name).map(OsString::from).collect();
     if restored::may_omit(spool) {
         versions.extend(survey.0.values().map(restored::mark).map(OsString::from));
+    }
+    // A power cut leaves unsynced copies with their names, but not with their bytes.
+    let boot = clock::boot_id().unwrap_or_default();
+    let unsynced_in: Option<String> = spool.get(UNSYNCED_IN);
+    if unsynced_in.as_ref() != Some(&boot) {
+        if unsynced_in.is_some() {
+            dir::remove(&spool.at(CACHE))?;
+        }
+        // The last snapshot must also be taken on a full disk. A copy's size is still checked then.
+        let _ = spool.set(UNSYNCED_IN, &boot);
     }
     let cache = spool.sub(CACHE).or_else(|_| spool.make(CACHE))?;
     for outdated in cache.names()?.iter().filter(|name| !versions.contains(*name)) {
@@ -173,7 +185,8 @@ pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Res
         }
         times::record(survey, &levels[0])?;
         restored::list(&levels[0], &omitted)?;
-        sync(&levels[0], survey)
+        sync(&levels[0], survey)?;
+        dir::remove(&spool.at(UNSYNCED_IN))
     };
     build().inspect_err(|error| discard(spool, error))
 }

@@ -122,7 +122,8 @@ pub(crate) fn is_settled(file: &Metadata, now: &Metadata) -> bool {
 
 /// Whether the cache has a copy that is known to be up to date, or needs none.
 pub(crate) fn is_cached(cache: &Dir, item: &Item) -> bool {
-    item.open.is_none() && cache.at(version(&item.meta)).symlink_metadata().is_ok()
+    let is_whole = |copy: Metadata| copy.len() == item.meta.len();
+    item.open.is_none() && cache.at(version(&item.meta)).symlink_metadata().is_ok_and(is_whole)
         || restored::is_unchanged(cache, item)
 }
 

@@ -146,6 +146,25 @@ fn a_periodic_snapshot_is_sealed_and_never_written_to_again() {
     assert!(Dir::open(copy.parent().expect("a folder")).expect("opened").own_file("weights").is_none());
 }
 
+/// `starling chaos --power-cuts` found emptied copies in a last snapshot, although the job's own files were synced.
+#[test]
+fn copies_that_an_earlier_boot_had_not_synced_are_not_used() {
+    for (left, is_marked) in [("\0\0\0", true), ("", false)] {
+        let (spool, _folder) = spool(false);
+        let (values, step) = (spool.open(SPOOL).expect("opened"), spool.folder().join("step"));
+        save(&spool, 3);
+        let cache = values.make(CACHE).expect("a cache");
+        write(cache.at(survey::version(&step.metadata().expect("a file"))), left);
+        if is_marked {
+            values.set(copy::UNSYNCED_IN, &"an earlier boot").expect("set");
+        }
+        spool.commit(&ALONE).expect("committed");
+        let snapshot = spool.next(0).expect("read").expect("a snapshot").path;
+        assert_eq!(fs::read_to_string(snapshot.join("step")).expect("a step"), "xxx");
+        assert_eq!(values.get::<String>(copy::UNSYNCED_IN), None, "another machine may use the cache");
+    }
+}
+
 #[test]
 fn links_into_the_folder_and_modification_times_survive() {
     let ((old, _first), (new, _second)) = (spool(false), spool(false));
