@@ -129,6 +129,7 @@ impl Follower {
             place = Place { pod: self.uid.clone(), name: self.pod.clone(), ..Place::default() };
         }
         let path = self.folder.join(format!("rank-{}.out", self.index));
+        logs::trim_unwritten(&path);
         let mut file = RotatingFile::new(path, self.limits.file_bytes.0, self.limits.files);
         skip_lost_lines(&mut place, &mut file);
         // Kubernetes ends a followed stream by itself when the container has exited.

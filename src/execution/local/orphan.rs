@@ -62,6 +62,9 @@ pub fn close(dir: &AttemptDir, removals: &Removals) -> io::Result<Ended> {
     }
     let spec = dir.spec()?;
     if spec.boot != clock::boot_id()? {
+        for log in logs::list(&dir.logs()).unwrap_or_default() {
+            logs::trim_unwritten(&log);
+        }
         // An agent's peer marks its own copy of the logs.
         if spec.remote.is_none() {
             for rank in (0..).take(spec.ranks.len()) {

@@ -141,6 +141,12 @@ impl Keeper {
                 continue;
             }
             let ended = dir.ended()?;
+            if ended.is_none() {
+                // The agents send again whatever these logs lack.
+                for log in logs::list(&dir.logs()).unwrap_or_default() {
+                    logs::trim_unwritten(&log);
+                }
+            }
             if let Some(attempt) = load(&dir)? {
                 running.extend(ended.is_none().then_some(key));
                 state.attempts.insert(key, attempt);

@@ -762,6 +762,9 @@ impl Keeper {
             // It is tried again at the next look.
             return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record how an attempt ended");
         }
+        if why != UNSEEN {
+            self.mark_logs_incomplete(key);
+        }
         let outcome = told.map_or_else(|| Outcome::Stopped(why.to_owned()), guard::stopped_by);
         self.guess_end(key, self.unrecorded_end(key, outcome));
     }

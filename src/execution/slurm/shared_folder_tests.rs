@@ -74,6 +74,11 @@ fn files_are_unsynced_only_if_their_node_may_have_failed_before_their_guard_sync
             |event: &_| matches!(event, BackendEvent::Note { text, .. } if text.contains("--unsynced"));
         assert_eq!(events.iter().any(tells), is_unsynced, "{events:?}");
         assert_eq!(workspace.is_unsynced(key(1)), is_unsynced, "{state:?}");
+        assert_eq!(
+            dir.logs().join("rank-0.err").exists(),
+            is_unsynced || has_note,
+            "a marker after {state:?}"
+        );
     }
 }
 

@@ -43,6 +43,22 @@ impl Keeper {
         (0..parts).map(|n| AttemptDir::new(dir.file(&format!("node-{n}")))).collect()
     }
 
+    /// Adds a marker to the log of each guard that has run and has not reported its end.
+    pub(super) fn mark_logs_incomplete(&self, key: AttemptKey) {
+        let dir = self.dir(key);
+        // The peer appends to no file that another user could have replaced.
+        if !shared_folder::is_shared(dir.path()).is_ok_and(|is_shared| !is_shared) {
+            return;
+        }
+        let parts = lock(&self.live).get(&key).map_or(0, |live| live.kept.parts);
+        let guards = if parts == 0 { vec![dir] } else { self.node_dirs(key, parts) };
+        for (rank, own) in (0..).zip(guards) {
+            if own.token_taken() && matches!(own.ended(), Ok(None)) {
+                guard::logs::mark_incomplete(&own.logs(), rank, "its node may have gone down");
+            }
+        }
+    }
+
     pub(super) fn started_file(&self, key: AttemptKey, parts: u32) -> io::Result<Option<Started>> {
         let dirs = self.node_dirs(key, parts.min(1));
         let dir = dirs.into_iter().next().unwrap_or_else(|| self.dir(key));

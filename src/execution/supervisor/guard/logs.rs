@@ -16,7 +16,7 @@ use starling_base::{Instant, Span};
 use starling_os::log_files::{self, Position, part};
 use starling_os::{clock, nfs};
 
-pub use self::power_cuts::{mark_incomplete, sync};
+pub use self::power_cuts::{mark_incomplete, sync, trim_unwritten};
 use super::mask::{Masker, Patterns};
 use super::sampler::Listener;
 

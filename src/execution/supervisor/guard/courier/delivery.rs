@@ -124,7 +124,8 @@ impl FileDelivery {
         let has_all = matches!(sent, Ok(true));
         if is_whole && has_all {
             // Without the mark, the folders merely stay longer.
-            let _ = fs::write(courier.dir.file(SENT), "");
+            let _ =
+                fs::write(courier.dir.file(SENT), "").and_then(|()| crate::files::sync(courier.dir.path()));
         } else if !milestones.forgotten.is_cancelled() {
             keep(workspace, *key);
         }

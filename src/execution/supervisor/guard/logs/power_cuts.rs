@@ -1,21 +1,29 @@
 //! Logs are not synced while they grow. They are synced when their attempt ends, or else say that their end may be missing.
 
-use std::path::Path;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use starling_os::log_files::{self, Position};
 use starling_os::{clock, shared_folder};
 
 use super::{RotatingFile, list};
 
-/// Syncs the logs in a folder. Their times are left out, because readers say so if those are missing. Blocks.
+/// A file system can record a file's new size before its bytes only within a block that the file already has.
+const BLOCK_BYTES_MAX: u64 = 64 << 10;
+
+/// Syncs the logs in a folder. Blocks.
 pub fn sync(folder: &Path) {
     // A log that cannot be synced must not keep its attempt from ending.
     for log in list(folder).unwrap_or_default() {
         sync_unless_empty(&log);
-        if log_files::age(&log) == 0 && Position::read(&log).is_some_and(|at| at != Position::default()) {
-            let mut position = log.into_os_string();
-            position.push(".position");
-            sync_unless_empty(position.as_ref());
+        if log_files::age(&log) > 0 {
+            continue;
+        }
+        sync_unless_empty(&beside(&log, ".times"));
+        if Position::read(&log).is_some_and(|position| position != Position::default()) {
+            sync_unless_empty(&beside(&log, ".position"));
         }
     }
 }
@@ -28,6 +36,27 @@ fn sync_unless_empty(path: &Path) {
     }
 }
 
+/// Removes the zeros that a power cut can leave in place of the last bytes of this stream and of its times. Nobody else
+/// may be writing it. Blocks.
+pub fn trim_unwritten(log: &Path) {
+    for path in [log.to_owned(), beside(log, ".times")] {
+        // The file may not exist, and zeros are better than no log.
+        let _ = trim_zeros(&path);
+    }
+}
+
+fn trim_zeros(path: &Path) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let length = file.metadata()?.len();
+    let start = length.saturating_sub(BLOCK_BYTES_MAX);
+    let mut end = vec![0; (length - start) as usize];
+    file.read_exact_at(&mut end, start)?;
+    match end.iter().rev().take_while(|byte| **byte == 0).count() {
+        0 => Ok(()),
+        zeros => file.set_len(length - zeros as u64),
+    }
+}
+
 /// Says in a rank's standard error that the end of its log may be missing.
 pub fn mark_incomplete(folder: &Path, rank: u32, why: &str) {
     let path = folder.join(format!("rank-{rank}.err"));
@@ -35,4 +64,32 @@ pub fn mark_incomplete(folder: &Path, rank: u32, why: &str) {
     let marker =
         format!("{newline}[starling: the end of this log may be missing, and its size is unknown: {why}]\n");
     RotatingFile::new(path, u64::MAX, 1).write_at(marker.as_bytes(), clock::wall());
+}
+
+fn beside(log: &Path, suffix: &str) -> PathBuf {
+    let mut name = log.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::WallTime;
+    use starling_os::log_times::Index;
+
+    use super::*;
+
+    /// `starling chaos --power-cuts` found a peer that took such zeros for lines which its agent had sent.
+    #[test]
+    fn zeros_in_place_of_the_last_lines_and_their_times_are_removed() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let log = folder.path().join("rank-0.out");
+        RotatingFile::new(log.clone(), 100, 2).write_at(b"a\0b\n", WallTime(1_800_000_000_000));
+        for path in [log.clone(), beside(&log, ".times")] {
+            File::options().write(true).open(path).and_then(|file| file.set_len(36)).expect("extended");
+        }
+        trim_unwritten(&log);
+        assert_eq!(std::fs::read(&log).expect("read"), b"a\0b\n");
+        assert_eq!(Vec::from_iter(Index::open(&log).all().map(|mark| mark.at_ms)), [1_800_000_000_000]);
+    }
 }
