@@ -37,7 +37,7 @@ pub mod cli {
             line,
             wiring,
             starling_lab::work::main,
-            starling_lab::fleet::chaos::storage::main,
+            starling_lab::fleet::chaos::run_scenario,
             starling_daemon::agent::main,
         )
     }

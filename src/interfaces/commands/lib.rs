@@ -102,8 +102,8 @@ pub use args::agent::AgentArgs;
 pub use args::up::{api_addresses, take_machines};
 use args::{Action, ConfigCommand, Invocation};
 pub use args::{
-    ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs, WorkCommand,
-    command_line,
+    ChaosArgs, ChaosScenario, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs,
+    WorkCommand, command_line,
 };
 pub use exit::{EXIT_CODES, Failure, UP_EXIT_CODES};
 pub use grammar::check_spelling;
@@ -185,12 +185,12 @@ pub(crate) struct Asking {
 pub(crate) type CommandResult = Result<Reply, Failure>;
 
 /// Carries out a command line and returns the exit code. `work` runs the sample workloads of `starling work`, and
-/// `storage_chaos` runs `starling chaos --storage`.
+/// `chaos_scenario` runs `starling chaos` with a flag such as `--storage`.
 pub fn run(
     line: impl IntoIterator<Item = OsString>,
     wiring: Wiring,
     work: fn(WorkCommand) -> ExitCode,
-    storage_chaos: fn(ChaosArgs) -> ExitCode,
+    chaos_scenario: fn((ChaosArgs, ChaosScenario)) -> ExitCode,
     agent: fn(AgentArgs) -> ExitCode,
 ) -> ExitCode {
     let line: Vec<OsString> = line.into_iter().collect();
@@ -216,7 +216,9 @@ pub fn run(
     }
     let command = match action {
         Action::Released(command) => command,
-        Action::StorageChaos(args) => return storage_chaos(ChaosArgs { json: global.json, ..args }),
+        Action::ChaosScenario(args, scenario) => {
+            return chaos_scenario((ChaosArgs { json: global.json, ..args }, scenario));
+        }
         Action::Agent(args) => return agent(AgentArgs { state: global.state, json: global.json, ..args }),
         Action::SshConfig => return show(&global, enter::ssh::config(&global)),
         Action::Doctor(doctor::DoctorArgs { probe: Some(order), .. }) => {
@@ -302,7 +304,7 @@ pub(crate) async fn perform(asking: &Asking, mut action: Action) -> CommandResul
         Action::SshConfig | Action::Agent(_) => {
             return Err(Failure::usage("this command does not connect to a peer", ""));
         }
-        Action::StorageChaos(args) => Command::Chaos(args),
+        Action::ChaosScenario(args, _) => Command::Chaos(args),
         Action::Released(command) => command,
     };
     let reads_only = command.reads_only();

@@ -60,19 +60,49 @@ pub enum Action {
     JobsUnlessNamed(String, JobsArgs),
     #[command(skip)]
     JoinToken(JoinTokenCommand),
-    /// `starling chaos --storage`
     #[command(skip)]
-    StorageChaos(ChaosArgs),
+    ChaosScenario(ChaosArgs, ChaosScenario),
     /// Any command that [`Command`] describes completely.
     #[command(skip)]
     Released(Command),
 }
 
+/// A run of `starling chaos` with other faults than the usual ones.
+#[derive(Debug, Clone, Copy)]
+pub enum ChaosScenario {
+    /// `--storage`
+    Storage,
+    /// `--power-cuts N`
+    PowerCuts(u32),
+    /// `--frozen-disk`
+    FrozenDisk,
+}
+
 #[derive(Args)]
+#[group(multiple = false, conflicts_with_all = ["minutes", "jobs_per_minute", "report", "plan"])]
 struct ChaosFlags {
     /// Test stored files instead: a greedy tenant, flipped bits, replaced peers and a backup
-    #[arg(long, conflicts_with_all = ["minutes", "jobs_per_minute", "report", "plan"])]
+    #[arg(long)]
     storage: bool,
+    /// Test power cuts instead: N times, machines lose what they have not synced while jobs write files
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000), conflicts_with = "peers")]
+    power_cuts: Option<u32>,
+    /// Test a hung disk instead: one of three peers cannot write until the others have taken its work over
+    #[arg(long, conflicts_with = "peers")]
+    frozen_disk: bool,
+}
+
+impl ChaosFlags {
+    fn read(matches: &ArgMatches) -> Result<Action, clap::Error> {
+        let args = ChaosArgs::from_arg_matches(matches)?;
+        let scenario = match Self::from_arg_matches(matches)? {
+            Self { storage: true, .. } => ChaosScenario::Storage,
+            Self { power_cuts: Some(cuts), .. } => ChaosScenario::PowerCuts(cuts),
+            Self { frozen_disk: true, .. } => ChaosScenario::FrozenDisk,
+            _ => return Ok(Action::Released(Command::Chaos(args))),
+        };
+        Ok(Action::ChaosScenario(args, scenario))
+    }
 }
 
 /// Adding a type's flags or commands would also replace the description by the type's comment.
@@ -109,9 +139,7 @@ impl Invocation {
                 if name == "run" { Action::Run(args, flags) } else { Action::Shell(args, flags) }
             }
             Some(("resume", own)) => crate::resume::read(own)?,
-            Some(("chaos", own)) if ChaosFlags::from_arg_matches(own)?.storage => {
-                Action::StorageChaos(ChaosArgs::from_arg_matches(own)?)
-            }
+            Some(("chaos", own)) => ChaosFlags::read(own)?,
             Some(("doctor", own)) if own.get_flag("run") || own.contains_id("probe") => {
                 Action::Doctor(DoctorArgs::from_arg_matches(own)?)
             }

@@ -101,7 +101,8 @@ const CHAOS_HELP: &str = "\
 Real peers run real jobs while their network is partitioned, their processes are killed or paused, and their disks \
 are filled. Afterwards the jobs' own execution logs are checked, independently of Starling: no job may be lost or \
 completed twice, no two attempts may overlap, and no older attempt may run after a newer one. The exit code is 1 if \
-a check fails. This command needs root and iproute2.";
+a check fails. This command needs root and iproute2. The tests of power cuts and of a hung disk also need a loop \
+device, e2fsprogs and python3.";
 
 fn number(text: &str, least: f64, most: f64) -> Result<f64, String> {
     match text.parse::<f64>() {

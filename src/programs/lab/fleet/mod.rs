@@ -253,15 +253,7 @@ impl Fleet {
         let log =
             private::options().create(true).append(true).open(peer.dir.join("log")).map_err(io("log"))?;
         let errors = log.try_clone().map_err(io("log"))?;
-        let mut command = match &peer.netns {
-            None => Command::new(&self.exe),
-            Some(netns) => {
-                // Becomes the peer, so that the process is the peer's.
-                let mut command = Command::new("nsenter");
-                command.arg(format!("--net={}", netns.display())).arg("--").arg(&self.exe);
-                command
-            }
-        };
+        let mut command = command_at(peer.netns.as_deref(), &peer.state(), &self.exe);
         command
             .arg("up")
             .arg("--config")
@@ -410,6 +402,25 @@ impl Fleet {
             }
         }
     }
+}
+
+/// If this file exists, the machine with this state folder has its content as its boot id.
+fn boot_id_file(state: &Path) -> PathBuf {
+    state.with_extension("boot-id")
+}
+
+/// Runs `exe` on a machine. Each wrapper replaces itself with the next program, so the process is that of `exe`.
+fn command_at(netns: Option<&Path>, state: &Path, exe: &Path) -> Command {
+    let Some(netns) = netns else { return Command::new(exe) };
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net={}", netns.display())).arg("--");
+    let boot_id = boot_id_file(state);
+    if boot_id.exists() {
+        let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
+        command.args(["unshare", "--mount", "sh", "-c", script]).arg(boot_id);
+    }
+    command.arg(exe);
+    command
 }
 
 /// Submits a job at a peer; its id.

@@ -14,7 +14,7 @@ use starling_os::private;
 use tokio::process::{Child, Command};
 
 use super::super::network::{Host, Network};
-use super::super::{Fleet, FleetError, io};
+use super::super::{Fleet, FleetError, command_at, io};
 use super::guards::{kill_guards, living_guards};
 use super::machines::power_off;
 use super::nemesis::{Act, Shared, at};
@@ -121,13 +121,13 @@ impl Agents {
         let mut agents = Vec::new();
         for host in hosts {
             let name = format!("m{}", agents.len() + 1);
-            let (state, mut command) = (dir.join(&name), Command::new("nsenter"));
+            let state = dir.join(&name);
+            let mut command = command_at(Some(&host.netns), &state, &fleet.exe);
             let log = private::options()
                 .create(true)
                 .append(true)
                 .open(state.with_extension("log"))
                 .map_err(io("log"))?;
-            command.arg(format!("--net={}", host.netns.display())).arg("--").arg(&fleet.exe);
             command.args(["agent", "--virtual-gpus", "H100:16", "--name", &name, "--join", &token.join]);
             command.arg("--state").arg(&state).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
             let child = command.kill_on_drop(true).process_group(0).spawn().map_err(io("an agent"))?;
@@ -140,6 +140,14 @@ impl Agents {
     /// The agents' state folders.
     pub fn folders(&self) -> Vec<PathBuf> {
         self.0.iter().map(|agent| agent.state.clone()).collect()
+    }
+
+    /// Kills an agent, unless it has ended, and starts it again.
+    pub async fn restart(&mut self, i: usize) -> Result<(), FleetError> {
+        let Agent { command, child, .. } = &mut self.0[i];
+        child.kill().await.map_err(io("an agent"))?;
+        *child = command.spawn().map_err(io("an agent"))?;
+        Ok(())
     }
 
     /// Notes each agent that has ended by itself as a violation, and starts it again.

@@ -3,6 +3,8 @@
 
 mod agents;
 mod bounds;
+mod caller;
+mod disk_faults;
 mod disks;
 mod guards;
 mod history;
@@ -14,7 +16,8 @@ mod page;
 mod pauses;
 mod plan;
 mod proxy;
-pub mod storage;
+mod report;
+mod storage;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +36,7 @@ pub use machines::{Clocks, suspend, wake};
 pub use plan::{Fault, Planned, plan};
 use starling_base::{Bytes, CompactCollect, Span};
 use starling_client::documents::{JobDocument, JobList, boottime_now};
-use starling_commands::ChaosArgs;
+use starling_commands::{ChaosArgs, ChaosScenario};
 use starling_model::JobState;
 use starling_model::config::{Config, ShutdownJobs};
 use starling_os::say;
@@ -105,6 +108,15 @@ pub fn main(args: ChaosArgs) -> ExitCode {
             if report.summary.violations == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) }
         }
         Err(error) => unjudged(&error),
+    }
+}
+
+/// Runs the command with one of the flags that replace the usual faults.
+pub fn run_scenario((args, scenario): (ChaosArgs, ChaosScenario)) -> ExitCode {
+    match scenario {
+        ChaosScenario::Storage => storage::main(&args),
+        ChaosScenario::PowerCuts(cuts) => disk_faults::power_cuts(&args, cuts),
+        ChaosScenario::FrozenDisk => disk_faults::frozen_disk(&args),
     }
 }
 

@@ -8,10 +8,10 @@ use starling_base::{Bytes, Span};
 use starling_model::config::Config;
 use starling_os::say;
 
-use super::caller::Caller;
 use super::disk;
 use super::report::Report;
 use super::results::Stored;
+use crate::fleet::chaos::caller::Caller;
 use crate::fleet::chaos::{Disks, RESERVE, kill_guards};
 use crate::fleet::{Fleet, FleetError, Shape, demo, io};
 

@@ -1,7 +1,6 @@
 //! `starling chaos --storage` checks that stored files survive a greedy tenant, flipped bits, the replacement of every
 //! peer and the loss of all of them. It acts through the command line, and judges by the bytes on the disks.
 
-mod caller;
 mod disk;
 mod mesh;
 mod report;
@@ -10,7 +9,6 @@ mod tenants;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use starling_base::{Bytes, Rng};
 use starling_commands::ChaosArgs;
@@ -21,27 +19,17 @@ use self::results::{Kind, Stored};
 use self::tenants::{Tenant, Tenants};
 use super::super::{FleetError, block, io};
 use super::Folder;
+use super::caller::{Stop, until};
 
-/// Whatever the run waits for counts as a violation after this long.
-const PATIENCE: Duration = Duration::from_secs(180);
 /// So many results get a flipped bit before each replacement, and before the backup.
 const FLIPS: usize = 6;
 /// The greedy tenant deletes so many results at those times, so that it can go on writing.
 const DELETIONS: usize = 3;
 const COPIES: usize = starling_model::files::COPIES as usize;
 
-/// Why a run cannot go on.
-#[derive(Debug, thiserror::Error)]
-enum Stop {
-    #[error("{0}")]
-    Violation(String),
-    #[error(transparent)]
-    Unjudged(#[from] FleetError),
-}
-
 /// Runs the command to its end.
-pub fn main(args: ChaosArgs) -> ExitCode {
-    match block(run(&args)) {
+pub(super) fn main(args: &ChaosArgs) -> ExitCode {
+    match block(run(args)) {
         Ok(report) => report.print(args.json),
         Err(error) => super::unjudged(&error),
     }
@@ -214,18 +202,6 @@ async fn restore(mesh: &Mesh<'_>, saved: &[Stored], trainer: &Stored, report: &R
             Ok(()) => report.count(|counts| counts.restored += 1),
             Err(what) => report.violation(format!("after the restore, {what}")),
         }
-    }
-    Ok(())
-}
-
-/// Waits until a condition holds. Its error says what is wrong so far.
-async fn until(mut holds: impl AsyncFnMut() -> Result<(), String>) -> Result<(), Stop> {
-    let begun = Instant::now();
-    while let Err(what) = holds().await {
-        if begun.elapsed() > PATIENCE {
-            return Err(Stop::Violation(format!("after {PATIENCE:?}, {what}")));
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
 use super::Stop;
-use super::caller::{Caller, Failed};
 use super::tenants::Tenant;
+use crate::fleet::chaos::caller::{Caller, Failed};
 use crate::fleet::{FleetError, io};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,11 +8,11 @@ use std::time::Duration;
 use starling_base::Rng;
 use starling_commands::exit;
 
-use super::caller::{Caller, Failed};
 use super::mesh::Mesh;
 use super::report::Report;
 use super::results::{Kind, Stored};
 use super::{Stop, until};
+use crate::fleet::chaos::caller::{Caller, Failed};
 
 /// Each client stores one result after another, of its two kinds in turn.
 const CLIENTS: [(Tenant, [Kind; 2]); 4] = [

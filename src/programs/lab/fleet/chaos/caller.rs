@@ -1,13 +1,26 @@
-//! Runs Starling's commands at one peer, as its administrator or as a user.
+//! Runs Starling's commands at one peer, as its administrator or as a user, and waits for their effects.
 
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use starling_base::text::cut;
 use tokio::process::Command;
 
-use super::{PATIENCE, Stop};
+use crate::fleet::FleetError;
+
+/// Whatever the run waits for counts as a violation after this long.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Why a run cannot go on.
+#[derive(Debug, thiserror::Error)]
+pub enum Stop {
+    #[error("{0}")]
+    Violation(String),
+    #[error(transparent)]
+    Unjudged(#[from] FleetError),
+}
 
 #[derive(Clone)]
 pub struct Caller {
@@ -45,7 +58,7 @@ impl Caller {
         let mut command = Command::new(&self.exe);
         command.arg("--json").arg("--state").arg(&self.state).args(line.split_whitespace());
         // The environment may name a real mesh, in which this run would delete everything.
-        command.env_clear().env("HOME", &self.dir);
+        command.env_clear().env("HOME", self.dir.join("home"));
         command.envs(self.token.iter().map(|token| ("STARLING_TOKEN", token)));
         command.current_dir(&self.dir).stdin(Stdio::null()).process_group(0).kill_on_drop(true);
         let output = tokio::time::timeout(PATIENCE, command.output())
@@ -76,4 +89,16 @@ impl Caller {
         let entries = document[list].as_array().into_iter().flatten();
         Ok(entries.filter_map(|entry| entry[field].as_str().map(str::to_owned)).collect())
     }
+}
+
+/// Waits until a condition holds. Its error says what is wrong so far.
+pub async fn until(mut holds: impl AsyncFnMut() -> Result<(), String>) -> Result<(), Stop> {
+    let begun = Instant::now();
+    while let Err(what) = holds().await {
+        if begun.elapsed() > PATIENCE {
+            return Err(Stop::Violation(format!("after {PATIENCE:?}, {what}")));
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
 }
