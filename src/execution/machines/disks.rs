@@ -97,6 +97,15 @@ impl Nodes {
         self.links.get(id)?.report.disk.as_ref()
     }
 
+    /// The names of the machines whose disks are full, each with what is wrong.
+    pub fn full_disks(&self) -> Vec<(String, &'static str)> {
+        let full = self
+            .links
+            .iter()
+            .filter_map(|(id, link)| Some((self.member(id)?.name.clone(), link.report.full_disk()?)));
+        full.collect()
+    }
+
     /// They are kept apart from the report, a change of which has the whole cluster described anew.
     pub fn take_counters(&mut self, id: &MachineId, report: &mut Report) {
         if let Some((counters, link)) = report.counters.take().zip(self.links.get_mut(id)) {
@@ -176,12 +185,7 @@ impl AgentDisks for Keeper {
     }
 
     fn full(&self) -> Vec<(String, &'static str)> {
-        let nodes = &lock(&self.state).nodes;
-        let full = nodes
-            .links
-            .iter()
-            .filter_map(|(id, link)| Some((nodes.member(id)?.name.clone(), link.report.full_disk()?)));
-        full.collect()
+        lock(&self.state).nodes.full_disks()
     }
 
     fn counters(&self) -> Vec<(String, Arc<MachineCounters>)> {

@@ -316,12 +316,15 @@ impl Nodes {
             images: self.common_images(),
             ..NodesNews::default()
         };
-        let why = match machines.is_empty() {
-            true => "it has no machines; `starling node token` adds one",
-            false => "none of its machines takes jobs; see `starling node list`",
+        let why = match self.full_disks().first() {
+            _ if machines.is_empty() => "it has no machines; `starling node token` adds one".to_owned(),
+            Some((name, cause)) => {
+                format!("none of its machines takes jobs ({name}: {cause}); see `starling node list`")
+            }
+            None => "none of its machines takes jobs; see `starling node list`".to_owned(),
         };
         let state = ClusterState {
-            closed: (closed.len() == positions && self.pools.is_empty()).then(|| why.into()),
+            closed: (closed.len() == positions && self.pools.is_empty()).then_some(why),
             ..ClusterState::default()
         };
         let events = vec![

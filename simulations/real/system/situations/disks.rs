@@ -141,6 +141,8 @@ fn a_machine_without_room_gives_a_job_back_and_one_without_inodes_is_reported() 
     for command in [&["doctor"][..], &["incident", "list"]] {
         says(state, command, "node m0 at lab takes no jobs: its disk has no free inodes");
     }
+    cli(state, &["node", "cordon", "m1"]).ok();
+    waits_because(state, &submit(state, "run: 'true'"), "m0: its disk has no free inodes");
 }
 
 #[test]
@@ -150,17 +152,23 @@ fn a_job_moves_off_a_disk_that_another_program_fills_and_keeps_its_good_checkpoi
     let run = |script: &str| {
         submit(state, &serde_json::json!({ "checkpoint": { "every": "1s" }, "run": script }).to_string())
     };
-    for own_fault in ["exit 1", "cat /dev/zero >scratch"] {
+    for own_fault in ["exit 1", "head -c 100M /dev/zero >scratch"] {
         let job = ended(state, &run(own_fault));
         assert_eq!((&job["state"], &job["epoch"]), (&"failed".into(), &1.into()), "{job:#}");
     }
+    poll("the scratch file is deleted", || {
+        expect(
+            rustix::fs::statvfs(&disk.0).is_ok_and(|space| space.f_bavail > space.f_blocks / 2),
+            "it is not",
+        )
+    });
     // The second save is cut short after its first line, in a format that does not show it.
     let id = run(r#"cd $CHECKPOINT_PATH
         [ ! -e save ] || { echo "restored $(head -n 1 save)"; exit 0; }
         echo good >save
         until [ $(stat -f -c %a .) = 0 ]; do sleep 0.1; done
         { echo cut short; head -c 32M /dev/zero; } >save"#);
-    says(state, &["checkpoint", "list", &id], "1.1");
+    says(state, &["checkpoint", "list", &id], "taken automatically");
     lab.add();
     let mut filler = fs::File::create(disk.0.join("filler")).expect("a file");
     poll("the job has moved", || {

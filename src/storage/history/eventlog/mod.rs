@@ -25,6 +25,7 @@ pub use audit::{AuditEntry, AuditNote, Verdict};
 pub use lines::Lines;
 use starling_base::share::{Party, Permit, Pool};
 use starling_base::{Epoch, JobId, Span, WallTime, lock};
+use starling_os::retries::Retry;
 use starling_os::supervisor::Essential;
 use starling_os::task;
 use starling_protocol::api::Event;
@@ -170,6 +171,7 @@ impl EventLog {
                 since: None,
                 unsynced: false,
                 refused: false,
+                retry: Retry::new("write its event and audit logs"),
             }
             .run(&waiting)
         })?;
@@ -356,6 +358,7 @@ struct Writer {
     unsynced: bool,
     /// The disk refused what it was last given.
     refused: bool,
+    retry: Retry,
 }
 
 impl Writer {
@@ -463,6 +466,7 @@ impl Writer {
             _ => {}
         }
         self.refused = done.is_err();
+        self.retry.note(&done);
         done
     }
 }
