@@ -370,11 +370,12 @@ impl JobFiles {
         let folder = writable_folder(workspace, start, &place).await?;
         // The checkpoint comes first, so that the files which it shares with the outputs are here already.
         let checkpoint = self.restore(workspace, start, parts).await?;
-        self.note_reserve(workspace, start).await?;
         let outputs = self.restore_outputs(workspace, start, folder.as_ref(), parts).await?;
         if workspace.shared && (start.spec.checkpointing().is_some() || start.spec.image.is_some()) {
             workspace.finish_folders(start, folder).await.map_err(NotStaged::Failed)?;
         }
+        // Only now, because the restore takes the time of the spool's last change for that of the checkout.
+        self.note_reserve(workspace, start).await?;
         let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
         let addresses = self.stage_addresses(start).await?;
         let secrets = self.stage_secrets(start).await?;
