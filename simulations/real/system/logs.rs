@@ -68,10 +68,15 @@ fn what_rotation_deleted_is_counted_also_in_the_stored_copy() {
     assert!(marker.starts_with(&missing) && kept.ends_with("010000\n"), "{marker}");
     super::round_trip::logs_are_copied(state, &id);
     let attempts = |name| fs::read_dir(mesh.state(name).join("attempts")).expect("lists");
+    // A power cut can leave the cluster's own files empty.
     for attempt in attempts("alpha").chain(attempts("beta")) {
-        fs::remove_dir_all(attempt.expect("an entry").path().join("logs")).expect("removes");
+        for log in fs::read_dir(attempt.expect("an entry").path().join("logs")).expect("lists") {
+            fs::write(log.expect("an entry").path(), "").expect("empties");
+        }
     }
-    assert!(cli(state, &["logs", &id]).ok().out == text);
+    for name in ["alpha", "beta"] {
+        assert!(cli(mesh.state(name), &["logs", &id]).ok().out == text, "at {name}");
+    }
 }
 
 #[test]

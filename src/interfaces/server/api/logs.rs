@@ -1,5 +1,5 @@
-//! Streams the logs of a running or ended attempt through any peer, either from the attempt's cluster or from their
-//! stored copy.
+//! Streams the logs of an attempt through any peer: from their stored copy once there is one, because that is verified,
+//! and otherwise from the files at the attempt's cluster.
 
 mod follow;
 mod merge;
@@ -41,7 +41,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 const LOOKS_PER_ASK: u32 = 5;
 /// While data keeps coming, new files are looked for after this many reads.
 const READS_PER_LISTING: u32 = 64;
-/// If the attempt's cluster has not answered by then, the stored copy is used.
+/// If the attempt's cluster has not answered by then, this peer reads the stored copy itself.
 const CLUSTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 /// How long a read waits for the job's record if it can do without.
 const TENANT_KNOWN_WITHIN: Duration = Duration::from_secs(1);
@@ -217,15 +217,12 @@ async fn logs_of(
         return Err(ApiError::NotFound(format!("rank {rank} in job {}: {ranks}", job.short())));
     }
     let epoch = Epoch(attempt.epoch);
+    if attempt.cluster == api.handle.about().name {
+        return from_own_cluster(&api, &record, epoch, &query, bulk, permit).await;
+    }
     let flow = super::files::download_of(&record, "logs");
-    let from_cluster = async {
-        if attempt.cluster == api.handle.about().name {
-            return stream_here(&api, AttemptKey { job, epoch }, &query, permit).await;
-        }
-        passed_on(&api, &attempt.cluster, query.uri(job, epoch), &flow, permit).await
-    };
-    let (copy, small) = (record.files.tree(Role::Logs(epoch)).cloned(), SmallLogs::of(&record, epoch));
-    if copy.is_none() && small.is_none() {
+    let from_cluster = passed_on(&api, &attempt.cluster, query.uri(job, epoch), &flow, permit);
+    if !is_stored(&record, epoch) {
         if api.handle.members().iter().any(|member| member.name == attempt.cluster && !member.removed) {
             return from_cluster.await;
         }
@@ -235,6 +232,7 @@ async fn logs_of(
             attempt.cluster
         )));
     }
+    // The attempt's cluster is asked first, because its audit log records who has read its logs.
     if api
         .handle
         .view()
@@ -246,16 +244,51 @@ async fn logs_of(
     {
         return Ok(response);
     }
-    let Some(copy) = copy else {
+    from_stored_copy(&api, &record, epoch, &query, bulk, api.stream_permit()?).await
+}
+
+fn is_stored(record: &JobRecord, epoch: Epoch) -> bool {
+    record.files.tree(Role::Logs(epoch)).is_some() || SmallLogs::of(record, epoch).is_some()
+}
+
+/// The logs of an attempt at this cluster. Its own files are not verified, so they serve only while no copy does.
+async fn from_own_cluster(
+    api: &Api,
+    record: &JobRecord,
+    epoch: Epoch,
+    query: &LogQuery,
+    bulk: Bulk,
+    permit: starling_base::share::Permit,
+) -> ApiResult<Response> {
+    let key = AttemptKey { job: record.id(), epoch };
+    if !is_stored(record, epoch) {
+        return stream_here(api, key, query, permit).await;
+    }
+    match from_stored_copy(api, record, epoch, query, bulk, permit).await {
+        Ok(response) => Ok(response),
+        Err(unreadable) => stream_here(api, key, query, api.stream_permit()?).await.or(Err(unreadable)),
+    }
+}
+
+async fn from_stored_copy(
+    api: &Api,
+    record: &JobRecord,
+    epoch: Epoch,
+    query: &LogQuery,
+    bulk: Bulk,
+    permit: starling_base::share::Permit,
+) -> ApiResult<Response> {
+    let Some(copy) = record.files.tree(Role::Logs(epoch)).cloned() else {
+        let small = SmallLogs::of(record, epoch);
         let files = small.and_then(|small| small.files()).ok_or(ApiError::Internal("logs"))?;
-        return Ok((TEXT, stored::body(StoredLogs::Small(files), &query).await?).into_response());
+        return Ok((TEXT, stored::body(StoredLogs::Small(files), query).await?).into_response());
     };
-    let (own, query, flow) = (api.clone(), query.clone(), flow.clone());
+    let (own, query, flow) = (api.clone(), query.clone(), super::files::download_of(record, "logs"));
     let work = move |data: DataService| async move {
         let tree = OpenTree::open(&own, &data, &copy, &flow).await?;
         Ok((TEXT, stored::body(StoredLogs::Tree(Box::new(tree)), &query).await?).into_response())
     };
-    bulk.answer(&api, api.stream_permit()?, work).await
+    bulk.answer(api, permit, work).await
 }
 
 async fn passed_on(
@@ -281,6 +314,7 @@ pub async fn local_logs(
     caller: Option<Extension<Caller>>,
     id: Segment,
     Q(mut query): Q<LogQuery>,
+    bulk: Bulk,
 ) -> ApiResult<Response> {
     query.check()?;
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
@@ -289,14 +323,21 @@ pub async fn local_logs(
         .map(Epoch)
         .ok_or_else(|| ApiError::BadRequest("the parameter epoch is required".into()))?;
     let permit = api.stream_permit()?;
+    let is_passed_on = matches!(caller.as_deref(), Some(Caller::Peer | Caller::Forwarded { .. }));
     if !api.sees_all_here() {
         // Another tenant's job is not found.
         super::audit::concerns_job(&last_known::read(&api, job, &|_| true).await?.record);
-    } else if !matches!(caller.as_deref(), Some(Caller::Peer | Caller::Forwarded { .. }))
+    } else if !is_passed_on
         // No other peer records this read with its tenant. An administrator gets the logs without a majority too.
         && let Ok(Ok(record)) = tokio::time::timeout(TENANT_KNOWN_WITHIN, resolve::get(&api, job)).await
     {
         super::audit::concerns_job(&record);
+    }
+    if is_passed_on
+        && let Ok(Ok(known)) =
+            tokio::time::timeout(TENANT_KNOWN_WITHIN, last_known::read(&api, job, &|_| true)).await
+    {
+        return from_own_cluster(&api, &known.record, epoch, &query, bulk, permit).await;
     }
     stream_here(&api, AttemptKey { job, epoch }, &query, permit).await
 }
