@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use serde::Serialize;
 use starling_base::Rng;
-use starling_client::documents::JobDocument;
+use starling_client::documents::{AttemptDocument, JobDocument};
 use starling_commands::{ChaosArgs, exit};
+use starling_model::Outcome;
 
 use super::loop_disk::LoopDisk;
 use super::sample_job::{Keeping, STEP_MS, STEPS_MAX, SampleJob, write_code};
@@ -185,7 +186,7 @@ impl Site {
             let record: JobDocument =
                 self.fleet.peers[0].client.get(&path).await.map_err(FleetError::from)?;
             report.count(|counts| counts.interrupted += u64::from(record.attempts.len() > 1));
-            for attempt in record.attempts.iter().filter(|attempt| attempt.started_at_ms.is_some()) {
+            for attempt in record.attempts.iter().filter(|attempt| has_run(attempt)) {
                 let epoch = attempt.epoch;
                 if !job.has_honest_log(caller, epoch).await? {
                     report.violation(format!(
@@ -197,6 +198,12 @@ impl Site {
         };
         try_join_all(succeeded.iter().map(judge_one)).await.map(drop)
     }
+}
+
+/// A restarted peer gives a start time also to an attempt that turns out not to have begun.
+fn has_run(attempt: &AttemptDocument) -> bool {
+    attempt.started_at_ms.is_some()
+        && !matches!(attempt.outcome, Some(Outcome::Refused(_) | Outcome::NotStarted(_)))
 }
 
 /// Returns the jobs for which `wait` exits with 0.
