@@ -23,7 +23,8 @@ stage_packages() {
         /usr/bin/python3:python3 shellcheck:shellcheck systemd-analyze:systemd promtool:prometheus chromium:chromium \
         chromedriver:chromium-driver podman:podman runc:runc busybox:busybox-static slurmctld:slurmctld slurmd:slurmd \
         sbatch:slurm-client slurmrestd:slurmrestd munged:munge curl:curl docker-registry:docker-registry skopeo:skopeo \
-        sudo:sudo prometheus-alertmanager:prometheus-alertmanager dpkg-shlibdeps:dpkg-dev ssh:openssh-client rsync:rsync; do
+        sudo:sudo prometheus-alertmanager:prometheus-alertmanager dpkg-shlibdeps:dpkg-dev ssh:openssh-client rsync:rsync \
+        mkfs.ext4:e2fsprogs; do
         PATH=$PATH:/usr/sbin command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
     done
     command -v cc >/dev/null || missing+=(libc6-dev)
@@ -234,7 +235,16 @@ stage_guides() {
 stage_guides_long() { stage_guides --long; }
 
 stage_smoke() { suite system one_peer:: three_peers::; }
-stage_faults() { suite chaos; }
+stage_faults() {
+    suite chaos
+    [[ -e $logs/programs ]] || stage_compile
+    # Both mostly wait for leases, and neither has a bound on its times.
+    # The seed 5 cuts the agent's power only once, since each such cut costs a grace period.
+    disk_faults 'submitted > 0' --frozen-disk &
+    local code=0
+    power_cuts 5 3 || code=$?
+    wait $! && return "$code"
+}
 stage_faults_long() {
     suite chaos --ignored
     suite local_backend --ignored servers::
@@ -384,10 +394,10 @@ holds() { python3 -c 'import json, sys; sys.exit(eval(f"({sys.argv[1]})", json.l
 
 # expect CONDITION COMMAND...: runs a command whose last line is a JSON summary, of which the condition must hold.
 expect() {
-    local summary
+    local summary output=$logs/$stage.$BASHPID.output
     echo "Running ${*:2}"
-    "${@:2}" | tee "$logs/$stage.output"
-    summary=$(tail -n 1 "$logs/$stage.output")
+    "${@:2}" | tee "$output"
+    summary=$(tail -n 1 "$output")
     show "$(cut -c1-200 <<<"$summary")"
     holds "$1" "$summary" || fail "this does not hold: $1"
 }
@@ -443,6 +453,21 @@ chaos() {
 
 stage_chaos() { chaos 1 1; }
 stage_chaos_fresh() { chaos "$seed" 10; }
+
+# disk_faults CONDITION ARGUMENT...
+disk_faults() {
+    if ! { [[ $(id -u) == 0 ]] && losetup --find >/dev/null && unshare --mount --net true; }; then
+        skip "starling chaos ${*:2} needs root, namespaces and a loop device"
+        return
+    fi
+    [[ -e $logs/programs ]] || stage_compile
+    show "starling chaos ${*:2}"
+    expect "violations == 0 and $1" "$target/debug/starling" chaos "${@:2}" --json
+}
+
+# power_cuts SEED COUNT
+power_cuts() { disk_faults 'interrupted > 0 and exact > 0' --seed "$1" --power-cuts "$2"; }
+stage_chaos_power() { power_cuts "$seed" 70; }
 
 stage_chaos_storage() {
     if ! { [[ $(id -u) == 0 ]] && unshare --mount true; }; then
