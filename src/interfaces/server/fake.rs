@@ -1,6 +1,7 @@
 //! A fake peer for tests. It keeps records in a map and represents other peers by their routers.
 
 mod objects;
+mod partitions;
 mod retention;
 pub mod services;
 pub mod usage;
@@ -14,7 +15,6 @@ use axum::Router;
 use starling_base::*;
 use starling_client::documents;
 use starling_model::object::{ObjectName, ObjectRecord};
-use starling_model::partitions::{NodeSet, SlurmReport};
 use starling_model::record::{Birth, CancelIntent, Change, MoveIntent};
 use starling_model::report::{
     BuildReport, CapacityReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
@@ -221,7 +221,7 @@ impl Fake {
             container_runtime: None,
             terms: Default::default(),
             nodes_out: Default::default(),
-            slurm: slurm(),
+            slurm: partitions::slurm(),
         };
         let gpus = |n| BTreeMap::from([("A100-80G".to_owned(), n)]);
         let mut queue =
@@ -490,15 +490,4 @@ impl PeerHandle for Fake {
     fn metrics(&self) -> String {
         "starling_fake 1\n# EOF\n".into()
     }
-}
-
-/// One partition, one feature of which nobody has told all.
-fn slurm() -> Option<SlurmReport> {
-    let set = |name: &str, nodes, up, gpus| NodeSet { name: name.into(), nodes, up, gpus };
-    Some(SlurmReport {
-        partitions: vec![set("main", 3, 2, 16)],
-        features: vec![set("ib", 1, 1, 8)],
-        features_more: 7,
-        ..SlurmReport::default()
-    })
 }

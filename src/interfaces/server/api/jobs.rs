@@ -1,4 +1,4 @@
-//! The API handlers that submit, list, show, explain, cancel, wait for and checkpoint jobs.
+//! The API handlers that submit, show, explain, cancel, wait for and checkpoint jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{CompactCollect, Epoch, JobId, Span, WallTime};
+use starling_base::{Epoch, JobId, Span, WallTime};
 use starling_client::documents::*;
 use starling_model::files::SmallLogs;
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState};
-use starling_protocol::api::{AttemptView, ClientError, JobFilter, Look};
+use starling_protocol::api::{AttemptView, ClientError, Look};
 use starling_protocol::prefetch::Needs;
 use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::sync::broadcast::error::RecvError;
@@ -30,7 +30,6 @@ use super::local::report_of;
 use super::why::{QUEUE_ANSWERS_WITHIN, of_job};
 use super::{Api, ApiError, ApiResult, job_inputs, job_names, last_known, resolve};
 
-const LIST_DEFAULT: usize = 100;
 const WAIT_MAX: Span = Span::secs(600);
 const WAIT_DEFAULT: Span = Span::secs(60);
 const URI_BYTES_MAX: usize = 2_048;
@@ -241,87 +240,6 @@ pub(super) fn hints(job: JobId) -> Vec<String> {
     [("logs ", " -f"), ("wait ", ""), ("why ", "")]
         .map(|(verb, flag)| ["starling ", verb, &id, flag].concat())
         .into()
-}
-
-/// The query of both job lists.
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields)]
-pub struct ListQuery {
-    tenant: Option<String>,
-    user: Option<String>,
-    state: Option<String>,
-    name: Option<String>,
-    cluster: Option<String>,
-    q: Option<String>,
-    prefix: Option<String>,
-    since: Option<String>,
-    until: Option<String>,
-    before: Option<String>,
-    limit: Option<usize>,
-    array: Option<String>,
-    reservations: Option<bool>,
-    own: Option<bool>,
-}
-
-impl ListQuery {
-    /// As the core's filter, every bound checked.
-    pub fn filter(self) -> ApiResult<JobFilter> {
-        let limit = self.limit.unwrap_or(LIST_DEFAULT);
-        if limit == 0 || limit > resolve::LIST_MAX {
-            return Err(ApiError::BadRequest(format!("limit: not 1 to {}", resolve::LIST_MAX)));
-        }
-        if self.own.is_some() {
-            return Err(ApiError::BadRequest("own: only /v1/jobs takes this parameter".into()));
-        }
-        let texts = [
-            ("tenant", &self.tenant, 128),
-            ("user", &self.user, 512),
-            ("prefix", &self.prefix, 128),
-            ("cluster", &self.cluster, 128),
-            ("q", &self.q, 128),
-            ("name", &self.name, 512),
-        ];
-        for (field, text, most) in texts {
-            if text.as_ref().is_some_and(|t| t.len() > most) {
-                return Err(ApiError::BadRequest(format!("{field}: more than {most} bytes")));
-            }
-        }
-        let states = self.state.as_deref().map(resolve::states).transpose()?.unwrap_or_else(BTreeSet::new);
-        let moment =
-            |field, text: &Option<String>| text.as_ref().map(|t| input::moment(field, t)).transpose();
-        let array = self.array.as_deref().map(str::parse).transpose();
-        let array = array.map_err(|_| ApiError::BadRequest("array: not a job id".into()))?;
-        Ok(JobFilter {
-            reservations: self.reservations.unwrap_or(false),
-            array,
-            since: moment("since", &self.since)?,
-            until: moment("until", &self.until)?,
-            before: self.before.as_deref().map(resolve::place).transpose()?,
-            prefix: self.prefix.map(|p| p.to_ascii_lowercase()),
-            tenant: self.tenant,
-            user: self.user,
-            scope: None,
-            states,
-            names: self.name.iter().flat_map(|names| names.split(',')).map(str::to_owned).compact_collect(),
-            cluster: self.cluster,
-            text: self.q,
-            touched: None,
-            limit,
-        })
-    }
-}
-
-/// `GET /v1/jobs`
-pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<Json<JobDetailsList>> {
-    let array = match &query.array {
-        Some(text) => Some(resolve::resolve(&api, text).await?.to_string()),
-        None => None,
-    };
-    let (own, filter) = (query.own, ListQuery { array, own: None, ..query }.filter()?);
-    match own {
-        Some(true) => job_names::list_own(&api, filter).await.map(Json),
-        _ => super::list_reasons::list(&api, &filter).await.map(Json),
-    }
 }
 
 /// The query of a read. Other parameters are ignored, as they were when it had none.

@@ -12,7 +12,7 @@ use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::input::{Q, Segment};
-use super::jobs::ListQuery;
+use super::job_list::ListQuery;
 use super::resolve::place_text;
 use super::why::why_here;
 use super::{Api, ApiError, ApiResult, resolve};

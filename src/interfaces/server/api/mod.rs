@@ -26,6 +26,7 @@ mod incidents;
 pub mod input;
 mod input_rights;
 mod job_inputs;
+mod job_list;
 mod job_names;
 pub mod jobs;
 mod join;

@@ -17,7 +17,7 @@ use starling_protocol::api::ClientError;
 use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::input::{self, Bounded, NoBody, Q, Segment};
-use super::jobs::ListQuery;
+use super::job_list::ListQuery;
 use super::limits::Caller;
 use super::{Api, ApiError, ApiResult, resolve};
 

@@ -18,8 +18,8 @@ use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
 use super::shapes::{Make, binary, either, event_stream, object, of, submission, submissions, text};
 use super::{
-    Api, batch, datasets, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
-    openapi, operator, reservations, services, tenant_files, tenants, trace, users,
+    Api, batch, datasets, doctor, events, history, incidents, job_list, jobs, local, logs, membership, mesh,
+    metrics, openapi, operator, reservations, services, tenant_files, tenants, trace, users,
 };
 use crate::memory::Memory;
 
@@ -106,7 +106,7 @@ pub(crate) static ROUTES: &[Route] = &[
         takes submission, gives 201 of::<SubmitDocument>, 200 of::<WhyDocument>; fails 404 422).audited("job.submit"),
     route!("POST" "/v1/submissions" Use "Submit up to 64 jobs, with a separate result for each" &[], JSON, post(batch::submit),
         takes submissions, gives 200 of::<BatchDocument>).audited("batch.submit"),
-    route!("GET" "/v1/jobs" View "List the jobs of the whole mesh, newest first" JOBS, JSON, get(jobs::list),
+    route!("GET" "/v1/jobs" View "List the jobs of the whole mesh, newest first" JOBS, JSON, get(job_list::list),
         gives 200 of::<JobDetailsList>; fails 404 409),
     route!("GET" "/v1/jobs/{id}" View "Get a job" GET_JOB, JSON, get(jobs::get),
         gives 200 of::<JobDetails>),
