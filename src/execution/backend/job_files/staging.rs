@@ -376,6 +376,10 @@ impl JobFiles {
         }
         // Only now, because the restore takes the time of the spool's last change for that of the checkout.
         self.note_reserve(workspace, start).await?;
+        // A job that waits in Slurm starts on these files even if this machine has lost its power meanwhile.
+        if self.backend.kind() == "slurm" {
+            workspace.sync_staged(start.key).await.map_err(NotStaged::Failed)?;
+        }
         let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
         let addresses = self.stage_addresses(start).await?;
         let secrets = self.stage_secrets(start).await?;

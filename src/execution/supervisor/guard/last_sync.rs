@@ -313,6 +313,16 @@ fn sync_spool(shared: &Path) -> io::Result<()> {
     files.sync()
 }
 
+/// Syncs everything in a folder, if that exists.
+pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
+    let Some(entries) = crate::files::optional(fs::read_dir(folder))? else { return Ok(()) };
+    let mut paths = Vec::new();
+    for entry in entries {
+        paths.push(PathBuf::from(entry?.file_name()));
+    }
+    Files::of(folder, &paths)?.sync()
+}
+
 /// A link has no content of its own, and another node's rank may still delete files. Some file systems sync no folders.
 fn sync_opened(file: io::Result<File>) -> io::Result<()> {
     let Err(error) = file.and_then(|file| file.sync_all()) else { return Ok(()) };

@@ -12,8 +12,9 @@ use starling_data::{Error, Limits, Outputs, Scan, scan_outputs};
 use starling_protocol::api::AttemptKey;
 use starling_spool::Spooled;
 
-use super::{DISPOSABLE, KEEP, Workspace, blocking, keys_in};
+use super::{DISPOSABLE, KEEP, Workspace, blocking, failed, keys_in};
 use crate::files::sync;
+use crate::guard::last_sync::sync_folder;
 use crate::synced::is_unsynced;
 
 /// Takes the place of `disposable`. Its change time says since when.
@@ -28,6 +29,18 @@ impl Workspace {
 
     fn folders(&self, key: AttemptKey) -> [PathBuf; 2] {
         [self.home(key), self.spool(key).root().into()]
+    }
+
+    /// Syncs the code and the checkpoint that were put in an attempt's folders, for nodes that may outlive this machine.
+    pub async fn sync_staged(&self, key: AttemptKey) -> Result<(), Error> {
+        let folders = self.folders(key);
+        blocking(move || {
+            for folder in &folders {
+                sync_folder(folder).map_err(|error| failed("sync", folder, &error))?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// What the owner of an unsynced attempt is told, if it has left any files.
