@@ -16,11 +16,12 @@ const LOOK_EVERY: Span = Span::millis(100);
 /// How long a job may take to exit after a failed write. By then, the peer may have made room.
 const AFTERMATH: Span = Span::secs(60);
 
-/// When the disk of the job's checkpoint folder was last looked at, and last seen without room.
+/// What is known of the disk of the job's checkpoint folder.
 #[derive(Default)]
 pub(super) struct DiskWatch {
     looked_at: Instant,
-    exhausted_at: Option<Instant>,
+    /// The last measurement that found no room.
+    exhausted: Option<(Instant, DiskSpace)>,
 }
 
 impl Guard {
@@ -31,8 +32,11 @@ impl Guard {
             return;
         }
         self.disk.looked_at = now;
-        if share(&self.spec).is_some_and(|share| share.spool.is_disk_exhausted()) {
-            self.disk.exhausted_at = Some(now);
+        if let Some(share) = share(&self.spec)
+            && let Ok(disk) = DiskSpace::at(share.spool.root())
+            && disk.is_exhausted()
+        {
+            self.disk.exhausted = Some((now, disk));
         }
     }
 
@@ -42,9 +46,15 @@ impl Guard {
             return;
         }
         let Some(spool) = share(&self.spec).map(|share| share.spool) else { return };
-        let Ok(disk) = DiskSpace::at(spool.root()) else { return };
-        let was_exhausted =
-            disk.is_exhausted() || self.disk.exhausted_at.is_some_and(|at| clock::now() < at + AFTERMATH);
+        let Ok(mut disk) = DiskSpace::at(spool.root()) else { return };
+        // Whoever filled the disk may have left it again, and the job's folders would then seem to be most of it.
+        if let Some((at, earlier)) = self.disk.exhausted
+            && clock::now() < at + AFTERMATH
+            && !disk.is_exhausted()
+        {
+            disk = earlier;
+        }
+        let was_exhausted = disk.is_exhausted();
         if was_exhausted && let Err(error) = spool.forgo_last() {
             logs::note(&format!("{} cannot note that its disk was full: {error}", self.spec.key));
         }
