@@ -19,6 +19,8 @@ pub const LOW_DISK_ROOM: Bytes = Bytes::gib(2);
 const HELD_PER_FREE: u64 = 6;
 /// Attempts that have together written less are not what fills a disk.
 const GROWTH_MIN: Bytes = Bytes::mib(1);
+/// Nor are they if other programs have meanwhile taken more than this many times as much.
+const FOREIGN_PER_WRITTEN: u64 = 4;
 
 /// A running attempt.
 pub struct Writer<'a> {
@@ -60,6 +62,8 @@ pub struct Overruns {
     allowed: Option<BTreeMap<AttemptKey, u64>>,
     /// The same for the tenants' homes.
     homes: BTreeMap<String, u64>,
+    /// The room and the tenants' bytes together, when all tenants were last within their shares. Only other programs lower that sum.
+    space: u64,
 }
 
 impl Overruns {
@@ -77,6 +81,12 @@ impl Overruns {
                 self.homes.insert(tenant.clone(), size.total());
             }
         }
+        let held = disk.tenants.values().map(|held| held.total());
+        let space = held.fold(disk.room.unwrap_or(0), u64::saturating_add);
+        if self.allowed.is_none() || !disk.tenants.keys().any(|tenant| disk.is_over_share(tenant, 0)) {
+            self.space = space;
+        }
+        let foreign = self.space.saturating_sub(space);
         let before = self.allowed.take();
         let allowed = self.allowed.insert(BTreeMap::new());
         let mut growth = BTreeMap::<&str, Vec<(AttemptKey, u64)>>::new();
@@ -92,6 +102,10 @@ impl Overruns {
         if disk.tenants.keys().all(|tenant| tenant == "default") {
             return Vec::new();
         }
+        growth.retain(|_, grown| {
+            let written = grown.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
+            written >= foreign / FOREIGN_PER_WRITTEN
+        });
         let in_home = |tenant: &str| {
             let base = self.homes.get(tenant).copied().unwrap_or(0);
             homes.get(tenant).map_or(0, |size| size.total().saturating_sub(base))
@@ -126,4 +140,42 @@ fn overruns_of(
     let average = (written / grown.len() as u64).max(in_home / (grown.len() as u64 + 1));
     let causes = grown.iter().filter(|(_, bytes)| *bytes >= average / 2);
     causes.map(|(key, _)| Overrun { key: *key, why: why.clone(), is_urgent: room < least_room / 2 }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::{Epoch, JobId};
+    use starling_model::files::disk_share::TenantBytes;
+
+    use super::*;
+
+    /// How many attempts are stopped at the last of these measurements, each of the room and of the only attempt, in MiB.
+    fn stopped(measurements: &[(u64, u64)]) -> usize {
+        let key = AttemptKey { job: JobId([1; 20]), epoch: Epoch(1) };
+        let mut overruns = Overruns::default();
+        let mut stopped = 0;
+        for &(room, written) in measurements {
+            let bytes = Bytes::mib(written).0;
+            let mut disk = DiskUse { room: Some(Bytes::mib(room).0), ..DiskUse::default() };
+            disk.tenants.insert("vision".into(), TenantBytes { jobs: bytes, datasets: 0 });
+            let writers = [Writer { key, tenant: "vision", bytes }];
+            stopped = overruns.judge(&disk, &BTreeMap::new(), &writers, &|_| String::new()).len();
+        }
+        stopped
+    }
+
+    #[test]
+    fn a_job_that_fills_the_disk_is_stopped() {
+        assert_eq!(stopped(&[(3_000, 1), (1_000, 2_001), (10, 2_991)]), 1);
+        assert_eq!(
+            stopped(&[(3_000, 1), (1_000, 2_001), (0, 2_500)]),
+            1,
+            "its size is measured later than the room"
+        );
+    }
+
+    #[test]
+    fn a_job_is_not_stopped_for_what_another_program_took() {
+        assert_eq!(stopped(&[(3_000, 1), (0, 1), (0, 5)]), 0);
+    }
 }
