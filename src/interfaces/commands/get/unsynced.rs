@@ -45,6 +45,10 @@ pub(super) async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
             Err(error) => return Err(error),
         }
     }
+    if fetched.is_empty() && failure.is_none() && !args.path.is_empty() {
+        let hint = "`--path` names a path as it is downloaded, such as `files/out`; leave it out to fetch all that is left";
+        return Err(not_found("not_found", format!("no unsynced file of job {id} matches --path"), hint));
+    }
     if fetched.is_empty() {
         let hint = "they exist only after a machine has failed under an attempt, and only for some days; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP";
         let none = || not_found("not_found", format!("no unsynced files of job {id} were found"), hint);

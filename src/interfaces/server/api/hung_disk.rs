@@ -19,7 +19,7 @@ pub(super) fn refusal(api: &Api) -> Option<ApiError> {
         return None;
     }
     let message = format!("{} has stepped aside, because the disk of its state folder hangs", api.name);
-    let hint = "nothing was changed; ask another peer, or repair that disk, and this one returns by itself";
+    let hint = "nothing was changed; the other peers go on without it, and it returns by itself when that disk answers";
     Some(super::files::error(StatusCode::SERVICE_UNAVAILABLE, "shut_out", message, hint))
 }
 
