@@ -26,3 +26,9 @@ def read(file: Path, tests: set[str]) -> dict[str, str]:
             sys.exit(f"{place}: '{entry['test']}' is listed twice, so remove one of the lines")
         excuses[entry["test"]] = entry["excuse"]
     return excuses
+
+
+def covers(excuse: str, output: str) -> bool:
+    """Whether a failure is the excused one. It must print what follows the excuse's `|`, apart from white space."""
+    _, _, expected = excuse.partition(" | ")
+    return " ".join(expected.split()) in " ".join(output.split())

@@ -127,9 +127,9 @@ def main() -> int:
             if verdict == "ok":
                 verdict = "FAILED"
                 output = f"This test passes, so remove it from {arguments.excused}."
-            elif verdict == "FAILED":
+            elif verdict == "FAILED" and excused_failures.covers(excused[str(test)], output):
                 verdict = "ignored"
-                reason = f"its failure is excused ({excused[str(test)]})"
+                reason = f"its failure is excused ({excused[str(test)].partition(' | ')[0]})"
         counts[test.program][verdict] += 1
         append("counts", " ".join(str(int(verdict == word)) for word in ("ok", "FAILED", "ignored")))
         append("costs", f"{outcome.cpu_seconds:.1f} {outcome.seconds:.1f} {test}")

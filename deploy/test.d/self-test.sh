@@ -84,6 +84,8 @@ refuses() {
 refuses "# Nothing is listed." fails "fake fails ... FAILED"
 refuses "# Nothing is listed." mistyped "no test has 'mistyped'"
 refuses "fake passes sentence: why" passes "fake passes ... FAILED"
+said=$(excusing "fake fails source: why | result:  ok" fails) || fail "a failure with the excused text fails the run: $said"
+refuses "fake fails source: why | another text" fails "fake fails ... FAILED"
 refuses "fake fails flaky: why" fails "REASON is one of"
 refuses "fake fails sentence:" fails "REASON is one of"
 refuses "fake fail* sentence: why" fails "has no test"
