@@ -77,6 +77,10 @@ fn what_rotation_deleted_is_counted_also_in_the_stored_copy() {
     for name in ["alpha", "beta"] {
         assert!(cli(mesh.state(name), &["logs", &id]).ok().out == text, "at {name}");
     }
+    for attempt in attempts("alpha").chain(attempts("beta")) {
+        fs::remove_dir_all(attempt.expect("an entry").path().join("logs")).expect("removes");
+    }
+    assert!(cli(state, &["logs", &id]).ok().out == text);
 }
 
 #[test]

@@ -364,7 +364,8 @@ impl Workspace {
 
     /// Removes the scratch files, logs and kept folders of an attempt, if the backend has forgotten it.
     pub async fn erase(&self, key: AttemptKey) {
-        let (attempt, this) = (self.attempt(key), self.clone());
+        let attempt = self.attempt(key);
+        let this = self.clone();
         let is_forgotten = blocking(move || {
             let dirs = attempt.forgotten().map(|_| attempt.with_nodes()).unwrap_or_default();
             for folder in dirs.iter().flat_map(|dir| [dir.run(), dir.logs()]) {

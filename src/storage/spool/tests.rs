@@ -151,7 +151,8 @@ fn a_periodic_snapshot_is_sealed_and_never_written_to_again() {
 fn copies_that_an_earlier_boot_had_not_synced_are_not_used() {
     for (left, is_marked) in [("\0\0\0", true), ("", false)] {
         let (spool, _folder) = spool(false);
-        let (values, step) = (spool.open(SPOOL).expect("opened"), spool.folder().join("step"));
+        let values = spool.open(SPOOL).expect("opened");
+        let step = spool.folder().join("step");
         save(&spool, 3);
         let cache = values.make(CACHE).expect("a cache");
         write(cache.at(survey::version(&step.metadata().expect("a file"))), left);

@@ -218,7 +218,8 @@ impl Importer {
 
     /// A snapshot in such a spool is whole, but nothing could tell any more which outputs it lacks.
     async fn is_unsynced(&self) -> bool {
-        let (workspace, key) = (self.workspace.clone(), self.key);
+        let workspace = self.workspace.clone();
+        let key = self.key;
         blocking(move || Ok(workspace.is_unsynced(key))).await.unwrap_or(true)
     }
 

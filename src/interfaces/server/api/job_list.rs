@@ -88,7 +88,8 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
         Some(text) => Some(resolve::resolve(&api, text).await?.to_string()),
         None => None,
     };
-    let (own, filter) = (query.own, ListQuery { array, own: None, ..query }.filter()?);
+    let own = query.own;
+    let filter = ListQuery { array, own: None, ..query }.filter()?;
     match own {
         Some(true) => job_names::list_own(&api, filter).await.map(Json),
         _ => super::list_reasons::list(&api, &filter).await.map(Json),

@@ -283,7 +283,9 @@ async fn from_stored_copy(
         let files = small.and_then(|small| small.files()).ok_or(ApiError::Internal("logs"))?;
         return Ok((TEXT, stored::body(StoredLogs::Small(files), query).await?).into_response());
     };
-    let (own, query, flow) = (api.clone(), query.clone(), super::files::download_of(record, "logs"));
+    let own = api.clone();
+    let query = query.clone();
+    let flow = super::files::download_of(record, "logs");
     let work = move |data: DataService| async move {
         let tree = OpenTree::open(&own, &data, &copy, &flow).await?;
         Ok((TEXT, stored::body(StoredLogs::Tree(Box::new(tree)), &query).await?).into_response())

@@ -317,7 +317,10 @@ impl Courier {
         // In a gang, another rank may have written the named path.
         let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
         let has_code = selection.code.is_some() || selection.written.is_some();
-        if let Some(limits) = unnamed_limits.filter(|_| alone && has_code) {
+        if alone
+            && has_code
+            && let Some(limits) = *unnamed_limits
+        {
             selection.add_new_files_if_misnamed(&self.dir, limits);
         }
         let selected = selection.scan()?;
