@@ -27,6 +27,7 @@ mod registries;
 mod s3;
 mod schedule;
 mod services;
+mod shown;
 mod slurm_access;
 #[cfg(test)]
 mod tests;
@@ -58,6 +59,7 @@ pub use registries::RegistriesConfig;
 pub use s3::{S3Config, S3Credentials};
 pub use schedule::{GpuSets, ScheduleConfig};
 pub use services::ServicesConfig;
+pub use shown::{redacted, shown};
 pub use slurm_access::{SlurmAccess, SlurmTenant, SubmitAs};
 use starling_base::{Bytes, PeerName, Span};
 pub use volumes::{Volume, Volumes};

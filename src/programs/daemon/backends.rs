@@ -21,10 +21,10 @@ use starling_supervisor::isolation::Policy;
 use starling_transport::Identity;
 use tokio::sync::watch;
 
-use super::Settings;
+use super::ParsedSettings;
 
 pub(super) fn make(
-    settings: &Settings,
+    settings: &ParsedSettings,
     identity: &Arc<Identity>,
     view: watch::Receiver<Arc<View>>,
     datasets: &[Item],
@@ -34,7 +34,7 @@ pub(super) fn make(
         Some(exe) => exe.clone(),
         None => std::env::current_exe()?,
     };
-    if let Some((pool, _)) = settings.extra().node_pools.iter().find(|(_, pool)| pool.commands.is_some()) {
+    if let Some((pool, _)) = settings.extra.node_pools.iter().find(|(_, pool)| pool.commands.is_some()) {
         anyhow::ensure!(
             settings.machines().is_some(),
             "[node_pools.{pool}] has commands, which need backend = \"machines\""
@@ -42,7 +42,7 @@ pub(super) fn make(
     }
     starling_machines::refuse_orphans(
         &settings.state.join(starling_machines::KIND),
-        &settings.extra().node_pools,
+        &settings.extra.node_pools,
     )?;
     match settings.backend {
         BackendKind::Local => match settings.machines() {
@@ -54,7 +54,7 @@ pub(super) fn make(
     }
 }
 
-pub(super) fn dataset_options(settings: &Settings, cache_bytes: Bytes) -> DatasetOptions {
+pub(super) fn dataset_options(settings: &ParsedSettings, cache_bytes: Bytes) -> DatasetOptions {
     // Without `slurm.shared`, the state folder itself must be on the shared file system.
     let shared = settings.slurm.shared.as_ref().filter(|_| settings.backend == BackendKind::Slurm);
     let nodes_see_store = shared.is_none_or(|shared| settings.state.starts_with(shared));
@@ -73,12 +73,12 @@ fn guard_listen(listen: SocketAddr, host: Option<&str>) -> SocketAddr {
 }
 
 /// Where the datasets that are declared here lie.
-fn places(settings: &Settings) -> std::collections::BTreeMap<String, PathBuf> {
+fn places(settings: &ParsedSettings) -> std::collections::BTreeMap<String, PathBuf> {
     settings.datasets.iter().filter_map(|d| Some((d.name.clone(), d.path.clone()?))).compact_collect()
 }
 
 /// The files that the configuration names and that no job may open. The configuration itself may hold keys too.
-fn credentials(settings: &Settings) -> Vec<PathBuf> {
+fn credentials(settings: &ParsedSettings) -> Vec<PathBuf> {
     let stores = settings.s3.iter().flat_map(|store| match &store.credentials {
         S3Credentials::File { path, profile } => {
             [Some(path.clone()), starling_s3::web_identity_token_file(path, profile)]
@@ -97,7 +97,7 @@ fn credentials(settings: &Settings) -> Vec<PathBuf> {
 }
 
 fn local(
-    settings: &Settings,
+    settings: &ParsedSettings,
     name: &PeerName,
     exe: PathBuf,
     datasets: &[Item],
@@ -110,7 +110,7 @@ fn local(
         // Only what exists at a job's start can be hidden from it. Jobs report a cache that cannot be made.
         let _ = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(cache);
     }
-    let extra = settings.extra();
+    let extra = &settings.extra;
     let dataset_folders = settings
         .data
         .in_place_roots
@@ -128,11 +128,11 @@ fn local(
     config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).compact_collect();
     config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
     config.sample_every = settings.sampling.every;
-    Ok(Arc::new(LocalBackend::with_extra(config, &extra)?))
+    Ok(Arc::new(LocalBackend::with_extra(config, extra)?))
 }
 
 /// The settings with which agents run jobs. They get no others, because those may hold credentials.
-fn agent_settings(settings: &Settings) -> String {
+fn agent_settings(settings: &ParsedSettings) -> String {
     let (isolation, datasets) = (settings.isolation.clone(), settings.datasets.clone());
     let mut config = Config { isolation, datasets, sampling: settings.sampling, ..Config::default() };
     let Config { local, limits, shutdown, data, .. } = &mut config;
@@ -144,7 +144,8 @@ fn agent_settings(settings: &Settings) -> String {
         (settings.data.checkpoint_bytes, settings.data.checkpoint_files);
     data.cache_time = settings.data.cache_time;
     let mut extra = ExtraConfig::default();
-    (extra.jobs, extra.volumes) = (settings.extra().jobs, settings.extra().volumes);
+    extra.jobs = settings.extra.jobs.clone();
+    extra.volumes = settings.extra.volumes.clone();
     // It travels with each job, and an older agent would refuse the key.
     extra.jobs.pause_limit = starling_model::pause::LIMIT_DEFAULT;
     // Without the defaults, an older agent meets no key that it does not know unless the operator has set it.
@@ -162,7 +163,7 @@ fn known_root(identity: &Identity, view: &watch::Receiver<Arc<View>>) -> starlin
 }
 
 fn machines(
-    settings: &Settings,
+    settings: &ParsedSettings,
     identity: Arc<Identity>,
     view: watch::Receiver<Arc<View>>,
     self_exe: PathBuf,
@@ -180,7 +181,7 @@ fn machines(
         );
     }
     let owner = (&*identity.mesh().to_string(), identity.name());
-    let pools = starling_machines::configure_pools(&settings.extra().node_pools, owner, settings.price_milli);
+    let pools = starling_machines::configure_pools(&settings.extra.node_pools, owner, settings.price_milli);
     Ok(Arc::new(MachinesBackend::new(MachinesConfig {
         pools,
         gpu_hour_milli: settings.price_milli,
@@ -194,6 +195,7 @@ fn machines(
         settings: agent_settings(settings),
         hidden: credentials(settings).into_iter().chain([settings.state.canonicalize()?]).collect(),
         notice: settings.notice,
+        disk_grace: settings.grace_before_pause(),
         leeway: settings.leeway_for_nodes(),
         logs: settings.logs,
         attempts_kept: settings.attempts_kept,
@@ -201,9 +203,9 @@ fn machines(
 }
 
 /// The operator's terms, with the volumes that the cluster offers.
-pub(crate) fn terms(settings: &Settings, backend: &dyn Backend) -> Terms {
+pub(crate) fn terms(settings: &ParsedSettings, backend: &dyn Backend) -> Terms {
     let mut terms = Terms { volumes: backend.volumes(), ..settings.terms.clone() };
-    for (name, volume) in settings.extra().volumes {
+    for (name, volume) in settings.extra.volumes.clone() {
         terms.volume_tenants.extend(volume.tenants.0.is_some().then(|| (name.clone(), volume.tenants)));
         terms.volumes.push(name);
     }
@@ -211,9 +213,12 @@ pub(crate) fn terms(settings: &Settings, backend: &dyn Backend) -> Terms {
 }
 
 /// The operator's labels, with those that describe the peer.
-pub(crate) fn reported_labels(settings: &Settings, kind: &str) -> std::collections::BTreeMap<String, String> {
+pub(crate) fn reported_labels(
+    settings: &ParsedSettings,
+    kind: &str,
+) -> std::collections::BTreeMap<String, String> {
     let mut all = settings.labels.clone();
-    labels::describe_peer(&mut all, kind, settings.extra().network.udp);
+    labels::describe_peer(&mut all, kind, settings.extra.network.udp);
     if let Some(how) = settings.machines().and_then(|section| section.opt_in) {
         labels::require_opt_in(&mut all, &how);
     }
@@ -250,7 +255,7 @@ pub(crate) fn nodes_out(backend: &dyn Backend) -> Option<starling_protocol::Inpu
         .map(starling_protocol::Input::Backend)
 }
 
-fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {
+fn slurm(settings: &ParsedSettings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {
     let wish = &settings.slurm;
     for (key, given) in [("account", &wish.account), ("qos", &wish.qos), ("partition", &wish.partition)] {
         let variable = format!("SBATCH_{}", key.to_uppercase());
@@ -271,10 +276,10 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
     config.sample_every = settings.sampling.every;
-    Ok(Arc::new(SlurmBackend::with_extra(config, &settings.extra())?))
+    Ok(Arc::new(SlurmBackend::with_extra(config, &settings.extra)?))
 }
 
-fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Result<Arc<dyn Backend>> {
+fn kubernetes(settings: &ParsedSettings, name: &PeerName, mesh: &str) -> anyhow::Result<Arc<dyn Backend>> {
     let wish = &settings.kubernetes;
     let mesh = mesh.chars().take(16).collect();
     let mut config =
@@ -287,7 +292,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
         let unusable = |why: String| anyhow::anyhow!("kubernetes.{key}, {}: {why}", file.display());
         *template = PodTemplate::read(file).map_err(unusable)?;
     }
-    config.pod_template = config.pod_template.with_extra(&settings.extra());
+    config.pod_template = config.pod_template.with_extra(&settings.extra);
     if let Some((claim, folder)) = &wish.shared_volume {
         // The store names its trees by their real paths.
         let unusable =
@@ -311,14 +316,14 @@ pub(crate) fn gpu_sharing(kind: &str, nodes: &[starling_model::NodeCapacity]) ->
 
 /// Tells the core whether jobs can wait in the backend's own queue.
 pub(crate) async fn announce_native_queue(
-    settings: &Settings,
+    settings: &ParsedSettings,
     backend: &dyn Backend,
     core: &starling_event_loop::CoreHandle,
 ) {
     use starling_protocol::Input;
     use starling_protocol::allocation::NativeQueue;
     use starling_protocol::data::DataEvent;
-    let limits = settings.extra().native_queue;
+    let limits = settings.extra.native_queue;
     if let Some(pending_max) = backend.use_native_queue(limits.allocations > 0) {
         core.input(Input::Data(DataEvent::NativeQueue(NativeQueue { limits, pending_max }))).await;
     }

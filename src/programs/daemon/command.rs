@@ -7,7 +7,7 @@ use starling_base::address::Address;
 use starling_base::secrets::scrub_addresses;
 use starling_base::{Bytes, MilliCpu};
 use starling_commands::{UpArgs, api_addresses, exit, state_folder, take_machines};
-use starling_model::config::{BackendKind, Config, IsolationMode, LISTEN_PORT};
+use starling_model::config::{BackendKind, Config, ConfigMistake, ExtraConfig, IsolationMode, LISTEN_PORT};
 use starling_model::spec::limits::GPUS_PER_NODE_MAX;
 use starling_model::{NodeCapacity, gpu};
 use starling_os::network::listen_address;
@@ -20,7 +20,7 @@ use starling_store::StoreError;
 use starling_transport::{IdentityError, NetError};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{OpenError, Running, Settings, UpError, Wish};
+use super::{OpenError, ParsedSettings, Running, Settings, UpError, Wish};
 
 /// Runs a peer until SIGTERM or SIGINT.
 pub fn main(args: UpArgs) -> ExitCode {
@@ -81,7 +81,7 @@ fn code(error: &UpError) -> u8 {
     }
 }
 
-async fn serve(settings: Settings) -> Result<(), UpError> {
+async fn serve(settings: ParsedSettings) -> Result<(), UpError> {
     let fault = |e: std::io::Error| UpError::Backend("signals", e.into());
     let (mut term, mut int) =
         (signal(SignalKind::terminate()).map_err(fault)?, signal(SignalKind::interrupt()).map_err(fault)?);
@@ -113,7 +113,7 @@ async fn serve(settings: Settings) -> Result<(), UpError> {
 }
 
 async fn once(
-    settings: &Settings,
+    settings: &ParsedSettings,
     stop: impl AsyncFnOnce(starling_event_loop::CoreHandle),
 ) -> Result<(), UpError> {
     if clock::is_test() {
@@ -127,19 +127,19 @@ async fn once(
     {
         say!("starling: joining the mesh at {address}");
     }
-    let running = super::up(settings.clone()).await?;
+    let running = super::start_peer(settings.clone()).await?;
     banner(settings, &running);
     let core = running.node.core().clone();
     running.run(stop(core)).await
 }
 
 /// Says where the peer can be reached, and what to do next.
-fn banner(settings: &Settings, running: &Running) {
+fn banner(settings: &ParsedSettings, running: &Running) {
     let (about, tls) = (running.node.about(), running.node.api_tls());
     say!("starling {}: peer {} of mesh {} is up", about.version, about.name, &about.mesh[..8]);
     let own = running.node.members().into_iter().find(|member| member.name == about.name);
     let advertised = own.map(|member| member.addresses.join(", ")).unwrap_or_default();
-    if !settings.extra().network.udp {
+    if !settings.extra.network.udp {
         say!("  Peers    over TCP only (listening on {})", running.quic);
     } else if running.quic.ip().is_loopback() && settings.advertise.is_empty() {
         say!(
@@ -221,22 +221,24 @@ pub(crate) fn log() {
 
 /// Flags come before the file, the file before the defaults. Without a file the peer listens on loopback
 /// only, unless a flag says otherwise.
-fn settings(mut args: UpArgs) -> Result<Settings, String> {
+fn settings(mut args: UpArgs) -> Result<ParsedSettings, String> {
     let (api, has_machines) = (api_addresses(&args), take_machines(&mut args));
-    let mut extra = starling_model::config::ExtraConfig::default();
+    let mut extra = ExtraConfig::default();
     let mut config = match &args.config {
         None => Config { listen: SocketAddr::from(([127, 0, 0, 1], 0)), ..Config::default() },
         Some(file) => {
             let text =
                 starling_os::read_text(file).map_err(|e| format!("starling: {}: {e}\n", file.display()))?;
-            // The check below names the mistakes of these settings too.
-            extra = starling_model::config::ExtraConfig::check(&text).unwrap_or_default();
+            let describe = |list: Vec<ConfigMistake>| {
+                list.iter().map(|m| format!("{}: {m}\n", file.display())).collect::<String>()
+            };
+            // This check names the mistakes of all sections.
+            let config = Config::check(&text).map_err(describe)?;
+            extra = ExtraConfig::check(&text).map_err(describe)?;
             if starling_model::config::sets_grace(&text) {
                 extra.jobs.extend_grace.get_or_insert(false);
             }
-            Config::check(&text).map_err(|list| {
-                list.iter().map(|m| format!("{}: {m}\n", file.display())).collect::<String>()
-            })?
+            config
         }
     };
     resolve_listen_hosts(&mut config, &args)?;
@@ -286,11 +288,8 @@ fn settings(mut args: UpArgs) -> Result<Settings, String> {
     } else if args.backend.is_some() {
         extra.machines = None;
     }
-    settings.shown = config.without_secrets().to_toml() + &extra.to_toml();
-    if extra.machines.is_some() {
-        settings.shown = settings.shown.replacen("backend = \"local\"", "backend = \"machines\"", 1);
-    }
-    Ok(settings)
+    settings.shown = starling_model::config::shown(&config, &extra);
+    Ok(ParsedSettings { base: settings, extra })
 }
 
 /// Splits `[TOKEN@]HOST[:PORT]`. The token is empty if there is none.
@@ -390,7 +389,7 @@ mod tests {
     fn virtual_gpus_are_one_declared_node() {
         let with = |text: &str, witness| {
             settings(UpArgs { virtual_gpus: Some(text.into()), witness, ..UpArgs::default() })
-                .map(|s| s.nodes)
+                .map(|s| s.base.nodes)
         };
         let nodes = with("h100:8", false).expect("settings");
         assert_eq!((nodes.len(), nodes[0].gpu_model.as_deref(), nodes[0].gpus), (1, Some("H100"), 8));
@@ -399,6 +398,30 @@ mod tests {
             assert!(with(bad, false).is_err_and(|why| why.contains("--virtual-gpus")), "{bad}");
         }
         assert!(with("H100:8", true).is_err_and(|why| why.contains("witness")));
+    }
+
+    fn with_a_script() -> ParsedSettings {
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = folder.path().join("starling.toml");
+        std::fs::write(&file, crate::parsed_settings::tests::WITH_A_SCRIPT).expect("written");
+        settings(UpArgs { config: Some(file), ..UpArgs::default() }).expect("settings")
+    }
+
+    #[test]
+    fn a_script_with_the_heading_of_a_section_changes_no_setting() {
+        let settings = with_a_script();
+        assert_eq!(settings.backend_name(), "machines");
+        assert!(!settings.extra.jobs.interactive);
+        let commands = settings.extra.node_pools["cloud"].commands.as_ref().expect("commands");
+        assert!(commands.start.contains("--key hush <<END\n[jobs]\n"), "{commands:?}");
+    }
+
+    #[test]
+    fn the_api_gets_a_valid_configuration_without_the_commands_of_pools() {
+        let shown = with_a_script().compared().config;
+        assert!(!shown.contains("hush") && shown.contains("backend = \"machines\""), "{shown}");
+        assert!(Config::check(&shown).is_ok(), "{shown}");
+        assert_eq!(ExtraConfig::check(&shown).expect("valid").node_pools["cloud"].count, 1);
     }
 
     #[test]

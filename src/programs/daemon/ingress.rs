@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::{DaemonHandle, Settings, UpError};
+use super::{DaemonHandle, ParsedSettings, Settings, UpError};
 
 /// The file in the state folder with the services as last read. It lets a peer route after a restart without a majority.
 const CACHE_FILE: &str = "services.json";
@@ -124,7 +124,7 @@ pub(super) struct Started {
 }
 
 pub(super) fn start(
-    settings: &Settings,
+    settings: &ParsedSettings,
     net: &Net,
     mesh: &Mesh,
     data: &DataService,
@@ -140,10 +140,9 @@ pub(super) fn start(
         poll_wanted,
         polls,
     });
-    let extra = settings.extra();
     let config = Config {
-        services: extra.services,
-        dscp: extra.network.dscp.services,
+        services: settings.extra.services.clone(),
+        dscp: settings.extra.network.dscp.services,
         ..Config::from(&settings.ingress)
     };
     let (ingress, threads) =
@@ -164,7 +163,7 @@ impl Started {
     /// Begins to follow the catalog, and listens if the settings say so. Returns the address of the listener.
     pub fn serve(
         self,
-        settings: &Settings,
+        settings: &ParsedSettings,
         node: &Arc<DaemonHandle>,
     ) -> Result<(IngressThreads, Option<SocketAddr>), UpError> {
         self.links.node.get_or_init(|| Arc::downgrade(node));
@@ -180,13 +179,13 @@ impl Started {
 
 /// Runs this peer's share of the controllers of services and of the resource pool. `listening` is where the ingress takes requests.
 pub(super) fn control(
-    settings: &Settings,
+    settings: &ParsedSettings,
     node: &Arc<DaemonHandle>,
     watched: Watched,
     listening: Option<SocketAddr>,
 ) -> impl Future<Output = ()> + use<> {
     let (ingress, url) = (node.ingress().clone(), listening.map(|address| url(settings, address)));
-    let (origin, config) = (url.clone(), settings.extra().services);
+    let (origin, config) = (url.clone(), settings.extra.services.clone());
     let own_origin =
         move |name: &str| starling_ingress::own_origin(origin.as_ref()?, config.domain.as_deref(), name);
     let (pinned, told, origin) = (ingress.clone(), ingress.clone(), url.clone());
@@ -245,7 +244,7 @@ pub(super) fn url(settings: &Settings, address: SocketAddr) -> String {
 }
 
 fn certificate(
-    settings: &Settings,
+    settings: &ParsedSettings,
     listen: SocketAddr,
     node: &DaemonHandle,
 ) -> io::Result<Option<Certificate>> {
@@ -260,7 +259,7 @@ fn certificate(
     names.extend(advertised.filter_map(|address| Some(address.parse::<Address>().ok()?.host().to_owned())));
     let own = network::own_addresses().into_iter().chain([listen.ip(), [127, 0, 0, 1].into()]);
     names.extend(own.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()));
-    names.extend(settings.extra().services.domain.into_iter().flat_map(|at| [format!("*.{at}"), at]));
+    names.extend(settings.extra.services.domain.iter().cloned().flat_map(|at| [format!("*.{at}"), at]));
     names.retain(|name| !name.is_empty() && name.is_ascii());
     Certificate::self_signed(&settings.state, names).map(Some)
 }

@@ -12,7 +12,7 @@ use starling_os::task;
 use starling_peering::tokens::{JoinError, Joined, Joiner, Token, join_over};
 use starling_transport::{Identity, NetError, carrier};
 
-use super::{OpenError, Settings, advertise};
+use super::{OpenError, ParsedSettings, Settings, advertise};
 
 /// A site with a proxy often has neither outside DNS nor a route, so a join fails there before it sends anything.
 pub(super) const BEHIND_PROXY: &str =
@@ -58,7 +58,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Returns none without `--join`.
-    pub async fn new(settings: &Settings) -> Result<Option<Self>, OpenError> {
+    pub async fn new(settings: &ParsedSettings) -> Result<Option<Self>, OpenError> {
         let (Some((token, _)), Some(address)) = (&settings.wish.join, address(settings)?) else {
             return Ok(None);
         };
@@ -70,7 +70,7 @@ impl Plan {
             TcpListener::bind(api).map_err(|e| OpenError::ApiPort(api, e))?;
         }
         let listen = advertise::pick_port(settings.listen, &[])?;
-        let records = if settings.extra().network.udp {
+        let records = if settings.extra.network.udp {
             let name = address.clone();
             let found = task::spawn_blocking(move || lookup_with_retries(&name)).await;
             let found = found.unwrap_or_else(|e| Err(e.into()));
@@ -85,7 +85,7 @@ impl Plan {
     /// succeeds proves that the two can talk, even if nobody can dial the newcomer.
     pub async fn join(
         &self,
-        settings: &Settings,
+        settings: &ParsedSettings,
         name: &PeerName,
         store: StoreId,
     ) -> Result<Joined, JoinError> {

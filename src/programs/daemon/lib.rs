@@ -36,6 +36,7 @@ mod metrics;
 mod node_metrics;
 mod open;
 mod outlet;
+mod parsed_settings;
 mod proxy_head;
 mod quarantine;
 mod replicas;
@@ -56,6 +57,7 @@ use data_work::DataWork;
 pub use error::UpError;
 pub use handle::DaemonHandle;
 pub use open::{OpenError, Opened, Wish};
+use parsed_settings::ParsedSettings;
 use seeing::Seeing;
 pub use settings::{OnShutdown, Settings};
 use starling_backend::Backend;
@@ -109,6 +111,12 @@ pub async fn begin_new_disk(settings: &Settings, why: &str) -> Result<(), UpErro
 
 /// Starts a peer. Returns when it serves.
 pub async fn up(settings: Settings) -> Result<Running, UpError> {
+    // The released errors have no variant for settings.
+    let kind = settings.backend.as_str();
+    start_peer(ParsedSettings::of_program(settings).map_err(|error| UpError::Backend(kind, error))?).await
+}
+
+async fn start_peer(settings: ParsedSettings) -> Result<Running, UpError> {
     let deaths = supervisor::deaths();
     let (mut opened, records) = open::open(&settings).await?;
     let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
@@ -181,7 +189,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         quic: network.net.local_addr(),
         api,
         ingress,
-        settings,
+        settings: settings.base,
         backend,
         data_work,
         tracker,

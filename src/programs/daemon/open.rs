@@ -20,7 +20,7 @@ use starling_protocol::{DiskImage, Table, Write};
 use starling_store::{Store, StoreError};
 use starling_transport::{Directory, Identity, IdentityError};
 
-use super::{Settings, advertise, joining, quarantine};
+use super::{ParsedSettings, Settings, advertise, joining, quarantine};
 
 /// What the operator asks for at the first start.
 #[derive(Debug, Clone, Default)]
@@ -163,7 +163,9 @@ pub fn seed() -> Result<u64, OpenError> {
 
 /// Opens or makes a state folder, joining a mesh on the way where that is wished.
 /// The acceptor's rows are returned apart, and are left out of the image.
-pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, ValueError>), OpenError> {
+pub(crate) async fn open(
+    settings: &ParsedSettings,
+) -> Result<(Opened, Result<Acceptor, ValueError>), OpenError> {
     let state = settings.state.clone();
     let (folder, lifetime) = (settings.identity(), settings.certificate_lifetime);
     let mut plan = match Identity::open(&folder, lifetime) {
@@ -387,13 +389,14 @@ mod tests {
     #[tokio::test]
     async fn no_mesh_is_founded_over_a_store_whose_identity_is_incomplete() {
         let folder = tempfile::tempdir().expect("a folder");
-        let mut settings = Settings::new(folder.path().to_owned());
-        settings.wish.name = PeerName::new("first").ok();
+        let mut settings =
+            ParsedSettings::of_program(Settings::new(folder.path().to_owned())).expect("valid");
+        settings.base.wish.name = PeerName::new("first").ok();
         let (opened, _) = open(&settings).await.expect("a first start");
         announce(&settings, &opened, opened.listen).await.expect("it is a member");
         let who = |opened: Opened| (opened.identity.name().clone(), opened.identity.ca_public());
         let before = who(opened);
-        settings.wish.name = None;
+        settings.base.wish.name = None;
         std::fs::remove_file(settings.identity().join("peer.pem")).expect("removes");
         assert_eq!(who(open(&settings).await.expect("new certificates").0), before);
         std::fs::remove_dir_all(settings.identity()).expect("removes");
@@ -407,7 +410,8 @@ mod tests {
     #[tokio::test]
     async fn a_join_does_not_replace_a_ca_key() {
         let folder = tempfile::tempdir().expect("a folder");
-        let mut settings = Settings::new(folder.path().to_owned());
+        let mut settings =
+            ParsedSettings::of_program(Settings::new(folder.path().to_owned())).expect("valid");
         // The store is there, but has no member list yet.
         let fingerprint = open(&settings).await.expect("a first start").0.identity.ca_fingerprint();
         std::fs::remove_file(settings.identity().join("peer.pem")).expect("removes");
@@ -417,10 +421,10 @@ mod tests {
             let token = starling_peering::tokens::Token { id: [1; 8], secret: [2; 16], ca_fingerprint };
             Some((token.to_text(), address.clone()))
         };
-        (settings.listen, settings.api) = ("127.0.0.1:0".parse().expect("an address"), None);
-        settings.wish.join = join(fingerprint);
+        (settings.base.listen, settings.base.api) = ("127.0.0.1:0".parse().expect("an address"), None);
+        settings.base.wish.join = join(fingerprint);
         assert!(!joining::would_replace_ca_key(&settings), "an interrupted join may finish");
-        settings.wish.join = join([3; 32]);
+        settings.base.wish.join = join([3; 32]);
         for _ in ["with a store", "without one"] {
             let refused = open(&settings).await.err().expect("refused");
             assert!(matches!(refused, OpenError::Identity(IdentityError::Exists(_))), "{refused}");
@@ -430,14 +434,14 @@ mod tests {
                 }
             }
         }
-        settings.wish.join = join(fingerprint);
+        settings.base.wish.join = join(fingerprint);
         assert!(matches!(open(&settings).await, Err(OpenError::Identity(IdentityError::Exists(_)))));
     }
 
     #[tokio::test]
     async fn keys_whose_store_is_gone_start_no_mesh_of_their_own() {
         let folder = tempfile::tempdir().expect("a folder");
-        let settings = Settings::new(folder.path().to_owned());
+        let settings = ParsedSettings::of_program(Settings::new(folder.path().to_owned())).expect("valid");
         let (opened, _) = open(&settings).await.expect("a first start");
         let name = opened.identity.name().clone();
         drop(opened);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use starling_backend::common_spec::LogLimits;
 use starling_base::{Bytes, CompactCollect, Leeway, Span};
+use starling_model::NodeCapacity;
 use starling_model::access::AllowedTenants;
 use starling_model::config::{
     AlertsConfig, BackendKind, BandwidthConfig, Config, DataConfig, DatasetConfig, IngressConfig,
@@ -15,11 +16,8 @@ use starling_model::config::{
 use starling_model::policy::Policies;
 use starling_model::report::{Item, Terms};
 use starling_model::topology::Topology;
-use starling_model::{NodeCapacity, pause};
-use starling_peering::PeerSettings;
 use starling_peering::liveness::Rules;
 use starling_transport::NetConfig;
-use starling_transport::carrier::{Outbound, Proxies};
 
 use super::open::{Opened, Wish};
 
@@ -162,7 +160,7 @@ pub struct Settings {
     pub self_exe: Option<PathBuf>,
     /// Thresholds of alerts, and who is told.
     pub alerts: AlertsConfig,
-    /// The configuration as TOML, without secrets, for who asks what is in effect. [`Self::extra`] is read from it.
+    /// The configuration as TOML, without secrets, for who asks what is in effect. Programs append [`Self::extra`] to it.
     pub shown: String,
     /// Nothing is watched, counted or written down for people: only to measure what that costs.
     pub unwatched: bool,
@@ -257,29 +255,10 @@ impl Settings {
     }
 
     /// The settings that this struct has no field for. To change them, append the text of an `ExtraConfig` to `shown`.
+    ///
+    /// If that text has a mistake, this returns the defaults, and [`up`](crate::up) refuses to start.
     pub fn extra(&self) -> starling_model::config::ExtraConfig {
-        // Written out with all defaults, the other sections may exceed the limit on a file.
-        let start = self.shown.rfind("\n[jobs]\n").unwrap_or(0);
-        starling_model::config::ExtraConfig::check(&self.shown[start..]).unwrap_or_default()
-    }
-
-    /// A job's variable may hold a password, such as a proxy's.
-    fn shown_without_secrets(&self) -> String {
-        let mut extra = self.extra();
-        extra.jobs.env.values_mut().for_each(|value| *value = "REDACTED".into());
-        match self.shown.rsplit_once("\n[jobs]\n").filter(|_| !extra.jobs.env.is_empty()) {
-            Some((before, _)) => before.to_owned() + &extra.to_toml(),
-            None => self.shown.clone(),
-        }
-    }
-
-    /// Present if agents run the jobs. `backend` has no value for that.
-    pub(super) fn machines(&self) -> Option<starling_model::config::MachinesConfig> {
-        self.extra().machines.filter(|_| self.backend == BackendKind::Local)
-    }
-
-    pub(super) fn backend_name(&self) -> &'static str {
-        self.machines().map_or(self.backend.as_str(), |_| starling_machines::KIND)
+        super::parsed_settings::read_appended(&self.shown).unwrap_or_default()
     }
 
     /// The API's unix socket.
@@ -295,36 +274,6 @@ impl Settings {
     /// For guards on the nodes of Slurm or Kubernetes. Who lowers the margin has seldom measured a kill there.
     pub(super) fn leeway_for_nodes(&self) -> Leeway {
         Leeway { rho_milli: self.rho_milli, margin: self.margin.max(Leeway::DEFAULT.margin) }
-    }
-
-    fn has_default_grace(&self) -> bool {
-        self.grace == pause::GRACE_WITHOUT_PAUSE
-    }
-
-    pub(super) fn extends_grace(&self) -> bool {
-        self.extra().jobs.extend_grace.unwrap_or(self.has_default_grace())
-    }
-
-    /// The default grace period of jobs that pause. It is shorter only if a cluster that cannot pause may extend it.
-    pub(super) fn grace_before_pause(&self) -> Span {
-        let sooner = pause::GRACE_DEFAULT.max(self.renew_every.scale(6, 1) + self.margin);
-        if self.has_default_grace() && self.extends_grace() { sooner.min(self.grace) } else { self.grace }
-    }
-
-    /// What others compare with their own.
-    pub(super) fn compared(&self) -> PeerSettings {
-        PeerSettings {
-            rho_milli: self.rho_milli,
-            margin: self.margin,
-            replicas: self.replicas,
-            grace: self.grace,
-            notifiers: self.alerts.notifiers.iter().map(|n| n.name.clone()).collect(),
-            config: self.shown_without_secrets(),
-        }
-    }
-
-    pub(super) fn outbound(&self) -> Outbound {
-        if self.extra().network.udp { Outbound::Udp } else { Outbound::Tcp(Proxies::from_env()) }
     }
 
     pub(super) fn net(&self, opened: &Opened) -> NetConfig {

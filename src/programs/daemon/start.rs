@@ -37,14 +37,14 @@ use tokio_util::task::TaskTracker;
 use crate::data_work::DataWork;
 use crate::seeing::Seeing;
 use crate::{
-    DaemonHandle, Opened, Settings, UpError, api_listeners, backends, data_service, dataset_lookup,
+    DaemonHandle, Opened, ParsedSettings, UpError, api_listeners, backends, data_service, dataset_lookup,
     group_addresses, handle, health, history, images, ingress, inventory, now, replicas, secrets, tasks,
     trust, users,
 };
 
 /// What every phase needs.
 pub(super) struct Startup<'a> {
-    pub settings: &'a Settings,
+    pub settings: &'a ParsedSettings,
     pub opened: Opened,
     pub seed: u64,
     pub reactor: &'a Reactor,
@@ -99,7 +99,7 @@ impl Startup<'_> {
             let _there = reactor.handle().enter();
             carrier::bind(
                 settings.outbound(),
-                settings.extra().network.dscp,
+                settings.extra.network.dscp,
                 config,
                 identity.clone(),
                 opened.roster.clone(),
@@ -305,7 +305,7 @@ impl Startup<'_> {
             versions,
             replicas: replicas.clone(),
             monitor: monitor.clone(),
-            are_pauses_off: settings.extra().jobs.pause_limit.0 == 0,
+            are_pauses_off: settings.extra.jobs.pause_limit.0 == 0,
         };
         self.spawn("backend events", events_on.run(backend_events, energy, cancel.clone()));
         (capacity, events)
@@ -342,7 +342,7 @@ impl Startup<'_> {
             lookup.clone(),
             secrets.clone(),
             addresses.clone(),
-            settings.extra().volumes,
+            settings.extra.volumes.clone(),
         );
         if store.boot() == 1 || opened.disk_note.is_some() {
             DataWork::keep_inherited_trees(data);
@@ -359,7 +359,7 @@ impl Startup<'_> {
             cancel.clone(),
         );
         let (worker, watcher) = (data_work.clone(), monitor.clone());
-        let pause_limit = settings.extra().jobs.pause_limit;
+        let pause_limit = settings.extra.jobs.pause_limit;
         let carry_out = move |mut work| {
             tasks::limit_pause(&mut work, pause_limit);
             watcher.see(&work);
@@ -392,10 +392,10 @@ impl Startup<'_> {
             roster: opened.roster.clone(),
             started_at: clock::wall(),
             settings: settings.compared(),
-            is_interactive: settings.extra().jobs.interactive,
+            is_interactive: settings.extra.jobs.interactive,
             udp_rate: settings.data.udp_rate,
             extends_grace: settings.extends_grace(),
-            pause_defaults: (settings.grace_before_pause(), settings.extra().jobs.pause_limit),
+            pause_defaults: (settings.grace_before_pause(), settings.extra.jobs.pause_limit),
             retain: settings.retain,
             monitor: monitor.clone(),
             drain_file,
@@ -421,7 +421,7 @@ impl Startup<'_> {
         alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));
         let people = (alerts, settings.state.clone());
         let mut seeing = Seeing::new(node.clone(), history.events.clone(), people, tracker.clone());
-        seeing.job_notifier = settings.extra().jobs.notifier;
+        seeing.job_notifier.clone_from(&settings.extra.jobs.notifier);
         self.spawn("history", history.start(node, capacity, backend.clone(), cancel.clone())?);
         if !settings.unwatched {
             seeing.begin(cancel);

@@ -6,12 +6,12 @@ use starling_model::config::BackendKind;
 use starling_os::private;
 use starling_supervisor::files::{optional, read_json, write_json};
 
-use super::Settings;
+use super::ParsedSettings;
 
 const FILE: &str = "backend.json";
 
 /// Refuses another place than that of the last start while attempts are on the books; else notes this one.
-pub(super) fn keep(settings: &Settings, has_attempts: bool) -> anyhow::Result<()> {
+pub(super) fn keep(settings: &ParsedSettings, has_attempts: bool) -> anyhow::Result<()> {
     let (file, now) = (settings.state.join(FILE), place(settings));
     let before: Option<String> = private::tighten(&file)
         .and_then(|_| optional(read_json(&file)))
@@ -29,7 +29,7 @@ pub(super) fn keep(settings: &Settings, has_attempts: bool) -> anyhow::Result<()
     write_json(&file, &now).with_context(|| file.display().to_string())
 }
 
-fn place(settings: &Settings) -> String {
+fn place(settings: &ParsedSettings) -> String {
     let within = match settings.backend {
         BackendKind::Local => None,
         // As it is written: the folder may not be made yet.
@@ -47,10 +47,12 @@ mod tests {
     #[test]
     fn the_place_changes_only_without_attempts() {
         let folder = tempfile::tempdir().expect("a folder");
-        let local = Settings::new(folder.path().to_owned());
-        let slurm = Settings { backend: BackendKind::Slurm, ..local.clone() };
+        let local =
+            ParsedSettings::of_program(crate::Settings::new(folder.path().to_owned())).expect("valid");
+        let mut slurm = local.clone();
+        slurm.base.backend = BackendKind::Slurm;
         let mut moved = slurm.clone();
-        moved.slurm.shared = Some("/other".into());
+        moved.base.slurm.shared = Some("/other".into());
         keep(&slurm, true).expect("of a version that noted none");
         keep(&slurm, true).expect("the same");
         for other in [&local, &moved] {

@@ -138,6 +138,10 @@ pub(super) fn notifiers(c: &AlertsConfig, key: &str) -> Option<Value> {
 }
 
 pub(super) fn write(c: &Config) -> String {
+    toml::to_string(&sections(c)).expect("tables of text, numbers, booleans and lists always serialize")
+}
+
+pub(super) fn sections(c: &Config) -> Table {
     let Some(Value::Table(mut top)) = c.written() else { unreachable!("a section is a table") };
     for (key, address) in &c.listen_hosts {
         let place = match key.split_once('.') {
@@ -148,5 +152,5 @@ pub(super) fn write(c: &Config) -> String {
             *place = address.to_string().into();
         }
     }
-    toml::to_string(&top).expect("tables of text, numbers, booleans and lists always serialize")
+    top
 }
