@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::carrier::named;
-use super::greet;
 use super::handshake::{self, HandshakeError};
 use super::pool::Due;
 use super::shared::{Shared, lock};
 use super::wire::Hello;
+use super::{PeerRefusal, greet};
 
 /// Addresses tried in one dial.
 const ADDRESSES_MAX: usize = 32;
@@ -62,7 +62,7 @@ async fn one(shared: Arc<Shared>, due: Due, slots: Arc<Semaphore>) {
     if let Some(why) = &failed {
         shared.counters.dial_failures.add(1);
         // Said once, as it is a word about this peer and no trouble of the network.
-        if why.contains(greet::REFUSES) && shared.pool.trouble(&due.peer).as_ref() != Some(why) {
+        if PeerRefusal::said_in(why).is_some() && shared.pool.trouble(&due.peer).as_ref() != Some(why) {
             warn!(peer = %due.peer, why, "another peer refuses connections from this peer");
         }
         debug!(peer = %due.peer, why, "dial failed");
@@ -107,7 +107,7 @@ async fn call(shared: &Arc<Shared>, due: &Due, slots: Arc<Semaphore>) -> Option<
         match linked {
             Ok(()) => return None,
             // A refusal says more than the silence of another address.
-            Err(_) if trouble.contains(greet::REFUSES) => {}
+            Err(_) if PeerRefusal::said_in(&trouble).is_some() => {}
             Err(why) => trouble = format!("{}: {why}", named(address)),
         }
     }

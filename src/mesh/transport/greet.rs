@@ -17,10 +17,7 @@ use tracing::{debug, warn};
 use super::link::{Met, close};
 use super::shared::{GREETINGS_MAX, Shared};
 use super::wire::{FrameError, Greeting, HELLO_BYTES_MAX, Hello, read_frame, write_value};
-use super::{carrier, certs, join, tls, trust_channel};
-
-/// So begins why a dial failed, where the other side is of this mesh and takes no link from this peer: its words follow.
-pub const REFUSES: &str = "it refuses this peer: ";
+use super::{PeerRefusal, carrier, certs, join, tls, trust_channel};
 
 /// Why a connection did not become a link.
 #[derive(Debug)]
@@ -240,7 +237,7 @@ async fn in_time<T>(
             quinn::ConnectionError::ApplicationClosed(closed)
                 if closed.error_code == VarInt::from_u32(close::REFUSED) =>
             {
-                format!("{REFUSES}{}", words(&String::from_utf8_lossy(&closed.reason), 200))
+                PeerRefusal::dial_failure(&words(&String::from_utf8_lossy(&closed.reason), 200))
             }
             quinn::ConnectionError::ApplicationClosed(closed)
                 if closed.error_code == VarInt::from_u32(close::MISDIALLED) =>

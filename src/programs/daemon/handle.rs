@@ -39,7 +39,7 @@ use starling_protocol::disks::{DiskRequest, MachineStorage};
 use starling_protocol::{ClientRequest, ClientResponse, Input, codec};
 use starling_store::Store;
 use starling_supervisor::inside::Target;
-use starling_transport::{Identity, Net, NetError, REFUSES};
+use starling_transport::{Identity, Net, NetError, PeerRefusal};
 use tokio::sync::broadcast;
 
 pub(super) use crate::drain::Drain;
@@ -418,6 +418,10 @@ impl PeerHandle for DaemonHandle {
         if self.is_witness() { None } else { self.parts.backend.isolation() }
     }
 
+    fn hidden_by_users(&self) -> Vec<PathBuf> {
+        if self.is_witness() { Vec::new() } else { self.parts.backend.hidden_by_users() }
+    }
+
     fn exposure(&self, folder: &std::path::Path) -> Option<String> {
         self.parts.backend.exposure(folder).filter(|_| !self.is_witness())
     }
@@ -488,10 +492,7 @@ impl PeerHandle for DaemonHandle {
     }
 
     fn refusals(&self) -> Vec<(PeerName, String)> {
-        let said = |(peer, why): (PeerName, String)| {
-            let at = why.find(REFUSES)? + REFUSES.len();
-            Some((peer, why[at..].to_owned()))
-        };
+        let said = |(peer, why): (PeerName, String)| Some((peer, PeerRefusal::said_in(&why)?.to_owned()));
         self.parts.net.troubles().into_iter().filter_map(said).collect()
     }
     fn metrics(&self) -> String {

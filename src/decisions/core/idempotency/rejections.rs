@@ -15,7 +15,7 @@ use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
 
 use super::Keys;
-use crate::register::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room, Value, ValueError};
+use crate::register::acceptor::{Handled, KeyRefusal, Room, Value, ValueError};
 use crate::register::rows::read_named;
 use crate::register::{Cx, Notice};
 
@@ -146,7 +146,8 @@ impl Keys {
     /// The version before knows only the plain refusal, and would keep its job for ever.
     fn refuse_for_good(&self, cx: &Cx, to: &PeerName) -> Handled {
         let older = *to != cx.cfg.name && cx.view.supports(to, Feature::KeyBallots).is_no();
-        Handled::refused(if older { KEY_TAKEN } else { KEY_OUTRANKED })
+        let refusal = if older { KeyRefusal::Taken } else { KeyRefusal::Outranked };
+        Handled::refused(refusal.sentence())
     }
 
     /// This home gives up a job that has lost its key.

@@ -23,6 +23,7 @@ use super::search::Search;
 use crate::completion::Purpose;
 use crate::idempotency::{Submit, homes_of_key};
 use crate::peer::{Peer, Timer};
+use crate::register::acceptor::KeyRefusal;
 use crate::register::acceptor::{Value, ValueError};
 use crate::register::census;
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
@@ -350,7 +351,7 @@ impl Peer {
                 }
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }
             }
-            OpResult::Rejected(why) if why == crate::register::acceptor::KEY_TAKEN => {
+            OpResult::Rejected(why) if KeyRefusal::read(&why) == Some(KeyRefusal::Taken) => {
                 let why = "another peer accepted a job with this key at the same moment".into();
                 ClientResponse::Error(ClientError::KeyUndecided(why))
             }

@@ -16,7 +16,7 @@ use starling_model::report::MemberView;
 use starling_protocol::message::{Ballot, Message, Origin, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::value::Value;
 
-use super::acceptor::{Acceptor, KEY_TAKEN};
+use super::acceptor::{Acceptor, KeyRefusal};
 use super::deferred_replication::spare_homes;
 pub use super::operation::{Fresh, OpResult, Task};
 use super::operation::{Holders, Op, Operation, Phase, apply, reflected};
@@ -418,7 +418,7 @@ impl<P: Requester> Handler<'_, P> {
             }
         }
         if let (OpResult::Rejected(why), RecordKey::Job(job)) = (&result, &key)
-            && why == KEY_TAKEN
+            && KeyRefusal::read(why) == Some(KeyRefusal::Taken)
         {
             // A later ballot may count on this home, and be let in where this one was refused.
             let later = |promised: &Ballot| *promised > op.ballot && Some(promised) != op.next.as_ref();

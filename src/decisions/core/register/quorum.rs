@@ -11,7 +11,7 @@ use starling_protocol::message::{
 };
 use starling_protocol::value::{Encoded, Value};
 
-use super::acceptor::{KEY_OUTRANKED, KEY_TAKEN};
+use super::acceptor::KeyRefusal;
 use super::operation::{Fresh, Op, OpResult, Phase, Task, apply, reflected};
 use super::proposer::{Fast, RESEND_FIRST};
 use super::{Handler, Notice, Requester, Role};
@@ -76,7 +76,9 @@ impl<P: Requester> Handler<'_, P> {
             }
             // After a lost disk it is let in, but only under a ballot that was prepared since.
             AnswerBody::Refused { why }
-                if op.fast && why == KEY_TAKEN && self.members.home_lost(&op.origin) =>
+                if op.fast
+                    && KeyRefusal::read(&why) == Some(KeyRefusal::Taken)
+                    && self.members.home_lost(&op.origin) =>
             {
                 return self.op_prepare(op);
             }
@@ -183,15 +185,17 @@ impl<P: Requester> Handler<'_, P> {
         if op.refusals.len() > homes - majority {
             // That its key is taken says something for good only where all of them say it.
             let other = op.refusals.values().find(|why| !for_its_key(why));
-            let why = other.map_or(KEY_TAKEN, String::as_str).to_owned();
+            let why = other.map_or(KeyRefusal::Taken.sentence(), String::as_str).to_owned();
             return self.op_end(op, OpResult::Rejected(why));
         }
-        let outranked = |home: &Home| op.refusals.get(&home.peer).is_some_and(|why| why == KEY_OUTRANKED);
+        let outranked = |home: &Home| {
+            op.refusals.get(&home.peer).and_then(|why| KeyRefusal::read(why)) == Some(KeyRefusal::Outranked)
+        };
         if op.homes.iter().any(outranked)
             && op.homes.iter().filter(|home| outranked(home) || self.members.disk_gone(home)).count()
                 > homes - majority
         {
-            return self.op_end(op, OpResult::Rejected(KEY_TAKEN.into()));
+            return self.op_end(op, OpResult::Rejected(KeyRefusal::Taken.sentence().into()));
         }
         let enough = if matches!(op.task, Task::SettleAll) { homes } else { majority };
         match op.phase {
@@ -380,5 +384,5 @@ impl<P: Requester> Handler<'_, P> {
 }
 
 fn for_its_key(why: &str) -> bool {
-    why == KEY_TAKEN || why == KEY_OUTRANKED
+    KeyRefusal::read(why).is_some()
 }

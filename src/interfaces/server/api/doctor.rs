@@ -33,7 +33,7 @@ use starling_model::report::{Liveness, MemberView, View};
 use starling_os::task;
 use starling_protocol::api::JobFilter;
 use starling_protocol::diagnosis::Diagnosis;
-use starling_transport::{OTHER_DISK, STARTED_SINCE};
+use starling_transport::PeerRefusal;
 
 use super::{Api, ApiResult, hung_disk, local, mesh, resolve};
 
@@ -77,11 +77,13 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     let without_udp = view.members.values().filter(|member| mesh::uses_udp(member) == Some(false));
     network.without_udp = without_udp.map(|member| member.peer.clone()).compact_collect();
     network.lacks_udp_here = network.without_udp.contains(&me.name);
+    // A disk that hangs can stall links and transfers, for which the network is not to blame.
+    let hangs_here = hung_disk::at(&view, &me.name);
+    network.running.retain(|peer| !hung_disk::at(&view, peer));
     let diagnosis = local::diagnosis(&api).await.ok();
     api.desk.remeasure();
     let refusal = refused(&me.name, &api.handle.refusals());
     // A peer whose disk hangs has a finding of its own, with other advice.
-    let hangs_here = hung_disk::at(&view, &me.name);
     let mut working = clusters.clone();
     working.retain(|cluster| !hung_disk::at(&view, &cluster.name));
     let mut findings = vec![
@@ -93,7 +95,9 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
         findings.extend(carriers::check(starling_peering::data::net_of(data), &network));
     }
     findings.extend(peers::check(&me, answers, wall_now().0));
-    findings.extend(transfers::check(tcp, &network));
+    if !hangs_here {
+        findings.extend(transfers::check(tcp, &network));
+    }
     findings.push(versions(&clusters));
     findings.extend(clusters.iter().flat_map(energy));
     findings.extend(users::check(&*api.handle));
@@ -219,8 +223,10 @@ fn alerted(view: &View) -> impl Iterator<Item = Finding> {
 /// What a member says of this peer itself comes before any guess about the network.
 fn refused(me: &PeerName, told: &[(PeerName, String)]) -> Option<Finding> {
     // They hold a link with another process of this name, and this one runs.
-    let other = [STARTED_SINCE, OTHER_DISK].map(|words| format!("{me}{words}"));
-    if let Some((peer, why)) = told.iter().find(|(_, why)| other.iter().any(|words| why.starts_with(words))) {
+    let is_duplicate = |why: &str| {
+        matches!(PeerRefusal::read(why, me), Some(PeerRefusal::StartedSince | PeerRefusal::OtherDisk))
+    };
+    if let Some((peer, why)) = told.iter().find(|(_, why)| is_duplicate(why)) {
         return Some(finding(
             Weight::Bad,
             "identity",

@@ -23,9 +23,6 @@ const UNKNOWN_MAX: u32 = 20;
 const UNKNOWN_WINDOW: Span = Span::secs(60);
 const ROW_PREFIX: &[u8] = b"token/";
 
-/// A newcomer compares this text, and then tries the next address. Do not reword it.
-pub(super) const NOT_VALID_HERE: &str = "the token is not valid at this peer";
-
 /// Why no token was made, or why one was not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
@@ -36,9 +33,7 @@ pub enum TokenError {
     #[error("this peer has {OPEN_MAX} recent tokens already. Wait until some of them expire")]
     TooMany,
     /// Not of this peer, never made, long over, or the secret is wrong: it is not said which.
-    #[error(
-        "{NOT_VALID_HERE}. A token works only at the peer that created it, so run `starling peer token` on the peer that you join"
-    )]
+    #[error("{}", starling_transport::PeerRefusal::unknown_token())]
     Unknown,
     /// Its time is over.
     #[error("the token has expired. Create a new one with `starling peer token`")]

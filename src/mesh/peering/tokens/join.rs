@@ -19,10 +19,9 @@ use starling_protocol::api::Now;
 use starling_protocol::message::SPEAKS;
 use starling_transport::carrier::{Outbound, join_call_over};
 use starling_transport::{
-    Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call_expecting,
+    Identity, IdentityError, Issued, JoinHandler, NetError, PeerRefusal, PublicKey, join_call_expecting,
 };
 
-use super::book::NOT_VALID_HERE;
 use super::{Token, TokenBook, TokenError};
 use crate::directory::Directory;
 use crate::members::entry::hex;
@@ -308,7 +307,10 @@ pub async fn join_over(
         };
         records.retain(|record| *record != address);
         match accept(&joiner, &token, &answer) {
-            Err(JoinError::Refused(why)) if why.contains(NOT_VALID_HERE) && !records.is_empty() => {
+            Err(JoinError::Refused(why))
+                if PeerRefusal::read(&why, joiner.name) == Some(PeerRefusal::UnknownToken)
+                    && !records.is_empty() =>
+            {
                 refusal = Some(JoinError::Refused(why));
             }
             done => return done,

@@ -9,6 +9,7 @@ pub(crate) mod index;
 pub(crate) mod likeness;
 mod listing;
 mod load;
+mod refusal;
 mod rules;
 mod table;
 
@@ -18,6 +19,8 @@ use std::sync::Arc;
 
 use index::Index;
 pub use load::{DecodedRow, RowDecoder};
+pub(crate) use refusal::KeyRefusal;
+pub use refusal::{DISK_FULL, KEY_OUTRANKED, KEY_TAKEN};
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, JobId, KeyId, LedgerId, ObjectId, PeerName};
 use starling_model::JobRecord;
@@ -46,13 +49,6 @@ pub struct Slot {
     /// The accepted value, read.
     pub value: Option<Value>,
 }
-
-/// Why a nearly full disk takes no new record, word for word: the proposer tells it apart by this.
-pub const DISK_FULL: &str = "disk nearly full";
-/// Why a home takes no second job under one idempotency key, word for word as well.
-pub const KEY_TAKEN: &str = "another job has its key";
-/// The same where that job proves that this one was never chosen: no lost disk changes this answer.
-pub const KEY_OUTRANKED: &str = "a job of higher rank has its key";
 
 /// An idempotency key is kept for so many milliseconds by the time of day.
 pub(crate) const KEY_KEPT_MS: u64 = 24 * 3600 * 1000;
@@ -103,7 +99,7 @@ impl Handled {
 
     /// Not done, as another job has its key.
     pub fn key_taken(&self) -> bool {
-        matches!(&self.answer, AnswerBody::Refused { why } if why == KEY_TAKEN)
+        matches!(&self.answer, AnswerBody::Refused { why } if KeyRefusal::read(why) == Some(KeyRefusal::Taken))
     }
 }
 

@@ -9,7 +9,7 @@ use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
 
 use super::{
-    Acceptor, DISK_FULL, Encoded, Handled, KEY_TAKEN, Room, Slot, Value, ValueError, are_rivals, life,
+    Acceptor, DISK_FULL, Encoded, Handled, KeyRefusal, Room, Slot, Value, ValueError, are_rivals, life,
 };
 use crate::register::incremental_decode::reread;
 use crate::register::rows::{encode_row, key_bytes};
@@ -112,7 +112,7 @@ impl Acceptor {
             RegisterBody::Accept { ballot, value, next, origin } => {
                 let Some(read) = decoded else { return plain(AnswerBody::Unknown) };
                 if barred.is_some_and(|barred| self.key_taken(&request.key, &read, barred)) {
-                    return Handled::refused(KEY_TAKEN);
+                    return Handled::refused(KeyRefusal::Taken.sentence());
                 }
                 if let Err(refusal) = self.begin(me, from, request, (origin.as_ref(), Some(&read)), room) {
                     return plain(refusal);
