@@ -69,6 +69,8 @@ pub trait AgentDisks: Sync {
     fn datasets(&self, own: &[Item]) -> Vec<Item>;
     /// The machines that take no jobs because of a full disk, each with what is wrong.
     fn full(&self) -> Vec<(String, &'static str)>;
+    /// The machines that have stepped aside, because their disks hang.
+    fn hung(&self) -> Vec<String>;
     /// Asks every machine, or the one with this name.
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage>;
     /// Has the machines with these names, which commas separate, send what an attempt has left
@@ -318,6 +320,12 @@ pub trait Backend: Send + Sync + 'static {
     /// How well its jobs are confined, if that is Starling's task and not the cluster's. Blocks.
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         None
+    }
+
+    /// The folders of `PATH` that jobs on the peer's machine lose once the mesh has users. Blocks.
+    #[doc(hidden)]
+    fn hidden_by_users(&self) -> Vec<std::path::PathBuf> {
+        Vec::new()
     }
 
     /// Why the jobs of a mesh with users can see this real folder of the peer's machine, if they can. Blocks.

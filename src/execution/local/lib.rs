@@ -213,6 +213,10 @@ impl Backend for LocalBackend {
         Some(self.keeper.isolation.status_with(&self.keeper.live_dirs()))
     }
 
+    fn hidden_by_users(&self) -> Vec<std::path::PathBuf> {
+        self.keeper.isolation.hidden_by_users()
+    }
+
     fn exposure(&self, folder: &std::path::Path) -> Option<String> {
         self.keeper.isolation.exposure(&self.keeper.config.datasets, &self.keeper.live_dirs(), folder)
     }

@@ -115,9 +115,9 @@ fn path(name: &str, rest: &str) -> String {
 pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
     match command {
         UserCommand::Add(args) => {
-            let user = add(asking, &args).await?;
-            let next = format!("Create a token with `starling token add {}`.\n", plain(&user.name));
-            Ok(Reply::new(&user, users_text(asking, std::slice::from_ref(&user)) + &next))
+            let added = add(asking, &args).await?;
+            let next = format!("Create a token with `starling token add {}`.\n", plain(&added.user.name));
+            Ok(Reply::new(&added, users_text(asking, std::slice::from_ref(&added.user)) + &next))
         }
         UserCommand::Invite(args) => invite(asking, &args).await,
         UserCommand::Set(args) => {
@@ -202,14 +202,23 @@ pub async fn named_token(
     })
 }
 
-async fn add(asking: &Asking, args: &UserArgs) -> Result<UserDocument, Failure> {
+async fn add(asking: &Asking, args: &UserArgs) -> Result<AddedUserDocument, Failure> {
     if args.tenants.is_empty() && args.role != Some(Role::Admin) {
         let hint = "name one with --tenant, or all with --tenant '*'";
         return Err(Failure::usage("a viewer or a member needs a tenant", hint));
     }
     let mut body = args.body();
     body["name"] = args.name.as_str().into();
-    send(asking, Method::POST, "/v1/users", body).await
+    let added: AddedUserDocument = send(asking, Method::POST, "/v1/users", body).await?;
+    if !added.hidden_folders.is_empty() && !asking.json {
+        say!(
+            "starling: warning: now that the mesh has users, jobs at this peer no longer see these folders of its PATH: \
+             {}. Add those that they need to isolation.read_only_paths, and restart the peer. Other peers and agents \
+             hide such folders too.",
+            plain(&added.hidden_folders.join(", "))
+        );
+    }
+    Ok(added)
 }
 
 /// An invitation is a token together with the fingerprint of the root that its user should trust.

@@ -199,6 +199,11 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         None
     }
+    /// The folders of `PATH` that jobs on the peer's machine lose once the mesh has users. Blocks.
+    #[doc(hidden)]
+    fn hidden_by_users(&self) -> Vec<std::path::PathBuf> {
+        Vec::new()
+    }
     /// Why the jobs of a mesh with users can see this real folder of the peer's machine, if they can. Blocks.
     fn exposure(&self, _folder: &std::path::Path) -> Option<String> {
         None

@@ -1,5 +1,6 @@
 //! The peer's side of isolation: finds what the machine offers, and decides each attempt's confinement.
 
+mod first_user;
 mod status;
 mod volumes;
 

@@ -20,6 +20,17 @@ pub struct UserDocument {
     pub created_at_ms: u64,
 }
 
+/// A user who has just been added.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AddedUserDocument {
+    /// The user.
+    #[serde(flatten)]
+    pub user: UserDocument,
+    /// For the mesh's first user: the folders of this peer's `PATH` that its jobs no longer see.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hidden_folders: Vec<String>,
+}
+
 /// All users, sorted by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UserList {

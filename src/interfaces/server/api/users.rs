@@ -175,9 +175,17 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<UserList>> {
 pub async fn add(State(api): State<Api>, body: Bounded) -> ApiResult<Response> {
     let NewUserBody { name, role, tenants, priority_max } = body.json()?;
     let added = name.clone();
+    let is_first = !directory(&api)?.in_use();
     change(&api, move |edit| users::add(edit, &added, Rights { role, tenants, priority_max })).await?;
+    let mut hidden_folders = Vec::new();
+    if is_first {
+        let handle = api.handle.clone();
+        let hidden = task::spawn_blocking(move || handle.hidden_by_users()).await.unwrap_or_default();
+        hidden_folders.extend(hidden.iter().map(|folder| folder.display().to_string()));
+    }
     let location = [("location", format!("/v1/users/{name}"))];
-    Ok((StatusCode::CREATED, location, changed(api, Segment(name)).await?).into_response())
+    let Json(user) = changed(api, Segment(name)).await?;
+    Ok((StatusCode::CREATED, location, Json(AddedUserDocument { user, hidden_folders })).into_response())
 }
 
 /// `GET /v1/users/{name}`

@@ -1,0 +1,68 @@
+//! Says which software jobs lose when the mesh gets its first user.
+
+use std::ffi::OsStr;
+use std::path::PathBuf;
+
+use super::{Isolation, Support};
+use crate::isolation::{Confinement, Tenancy, real};
+
+impl Isolation {
+    /// The folders of the `PATH` that jobs inherit, as far as a mesh with users hides them.
+    pub fn hidden_by_users(&self) -> Vec<PathBuf> {
+        let support = if self.is_off() { Support::default() } else { self.support(true).unwrap_or_default() };
+        self.hidden_from_tenants(&support, &std::env::var_os("PATH").unwrap_or_default())
+    }
+
+    fn hidden_from_tenants(&self, support: &Support, search_path: &OsStr) -> Vec<PathBuf> {
+        if !support.keeps_tenants_apart {
+            return Vec::new();
+        }
+        let view = self.paths.view(Some("default"));
+        let tenancy = Tenancy {
+            scratch: PathBuf::new(),
+            user: None,
+            owned: Vec::new(),
+            entries: Vec::new(),
+            system: support.shares_account().then(|| self.system.recent()),
+        };
+        let mut confinement = Confinement::hiding(view.hidden, view.read_only, view.writable);
+        confinement.read_only.extend(self.paths.system_files());
+        confinement.tenancy = Some(tenancy);
+        let mut hidden = Vec::new();
+        for folder in std::env::split_paths(search_path) {
+            let is_usable = folder.is_absolute() && folder.is_dir() && !self.paths.is_secret(&real(&folder));
+            if is_usable && !confinement.shows(&real(&folder)) && !hidden.contains(&folder) {
+                hidden.push(folder);
+            }
+        }
+        hidden
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::super::Policy;
+    use super::*;
+
+    #[test]
+    fn only_the_folders_that_tenants_lose_are_listed() {
+        let top = tempfile::tempdir_in("/tmp").expect("a folder");
+        let [state, private, shared, absent] =
+            ["state", "private", "shared", "absent"].map(|name| real(top.path()).join(name));
+        for folder in [&state, &private, &shared] {
+            std::fs::create_dir(folder).expect("a folder");
+        }
+        let mut policy = Policy::default();
+        policy.config.read_only_paths.push(shared.clone());
+        let isolation = Isolation::new(&policy, &state, Path::new("/bin/true"));
+        let folders = [&private, Path::new("/usr/bin"), &shared, &absent, &state, &private];
+        let search_path = std::env::join_paths(folders).expect("plain names");
+        for has_separate_users in [false, true] {
+            let support = Support { keeps_tenants_apart: true, has_separate_users, ..Support::default() };
+            assert_eq!(isolation.hidden_from_tenants(&support, &search_path), std::slice::from_ref(&private));
+        }
+        assert!(isolation.hidden_from_tenants(&Support::default(), &search_path).is_empty());
+    }
+}
