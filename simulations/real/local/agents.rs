@@ -31,6 +31,7 @@ fn backend(folder: &Path) -> Arc<MachinesBackend> {
         settings: String::new(),
         hidden: Vec::new(),
         notice: Span::secs(5),
+        disk_grace: starling_model::pause::GRACE_DEFAULT,
         leeway: Leeway::DEFAULT,
         logs: Default::default(),
         attempts_kept: 100,

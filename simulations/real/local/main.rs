@@ -3,6 +3,7 @@
 #![allow(missing_docs, reason = "a test target")]
 
 mod agents;
+mod hung_agent;
 mod limits;
 mod machine;
 mod paused;

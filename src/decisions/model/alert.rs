@@ -232,7 +232,7 @@ impl AlertKind {
             Self::EventLog => "Check whether the disk that holds the state folder is full or too slow.",
             Self::GpusIdle => "Run `starling why ID` for a job that waits there to see what it lacks.",
             Self::NodeFailed => {
-                "`starling node list` shows the evidence. Repair the node. It returns after a passing health check, or with `starling node uncordon NODE`. For a pool or one of its machines, see docs/reference/on-demand.md instead."
+                "`starling node list` shows the evidence. Repair the node. One that is down returns by itself, and a cordoned one after a passing health check, or with `starling node uncordon NODE`. For a pool or one of its machines, see docs/reference/on-demand.md instead."
             }
             Self::NodeDegraded => {
                 "Check that node's network. `starling node list` shows the evidence. Until it is repaired, `sync` gangs avoid the node."

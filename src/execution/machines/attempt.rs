@@ -73,6 +73,8 @@ pub struct Attempt {
     pub replaceable_until: Instant,
     /// Its rented machines that no longer exist.
     pub vanished: BTreeSet<MachineId>,
+    /// Its machines whose disks hang.
+    pub hung: BTreeSet<MachineId>,
 }
 
 impl Attempt {
@@ -91,6 +93,7 @@ impl Attempt {
             unreachable_at: None,
             replaceable_until: Instant(0),
             vanished: BTreeSet::new(),
+            hung: BTreeSet::new(),
             kept,
         }
     }
@@ -159,6 +162,13 @@ impl Attempt {
             || self.vanished.contains(&self.kept.places[rank as usize].machine)
     }
 
+    /// Whether it can fail over by itself, and has either checkpoints or no work to lose.
+    pub fn loses_little_by_moving(&self) -> bool {
+        let Work { spec, checkpoint, transfers, .. } = &self.kept.work;
+        let is_saved = checkpoint.is_some() || transfers.iter().any(|files| files.checkpoints.is_some());
+        spec.on_lost_contact.grace.is_some() && (is_saved || !self.has_started)
+    }
+
     /// Whether its success still depends on its silent machines coming back.
     pub fn may_go_on(&self) -> bool {
         self.stop(Span::ZERO).is_none()
@@ -171,6 +181,9 @@ impl Attempt {
         match self.reports[rank as usize].ended.as_ref().map(|ended| &ended.outcome) {
             Some(Outcome::Stopped(why)) => format!("its node {node}{}{why}", super::REPORTS_GONE),
             None if self.is_gone(rank) => format!("its node {node} no longer exists"),
+            _ if self.hung.contains(&self.kept.places[rank as usize].machine) => {
+                format!("its node {node} has a disk that hangs")
+            }
             _ => format!("its node {node} does not answer"),
         }
     }

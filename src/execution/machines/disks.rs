@@ -11,6 +11,7 @@ use starling_base::text::{WORDS_MAX, words};
 use starling_base::{Bytes, CompactCollect, CompactSort, Instant, JobId, Span, lock};
 use starling_data::{Error, Hold};
 use starling_local::images::{IMAGES_MAX, is_reportable};
+use starling_model::cause::Cause;
 use starling_model::report::Item;
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
@@ -32,14 +33,24 @@ const SIZE_MAX: Bytes = Bytes(1 << 60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lack {
     Volume,
+    Program,
     Room,
 }
 
 impl Lack {
+    /// The lack behind a failed start, if another machine may not have it.
+    pub fn of(cause: Cause) -> Option<Self> {
+        match cause {
+            Cause::VolumeMissing => Some(Self::Volume),
+            Cause::ProgramMissing | Cause::ProgramHidden | Cause::ProgramNotExecutable => Some(Self::Program),
+            _ => None,
+        }
+    }
+
     /// How long the job then avoids that machine. It outlasts the longest wait between two attempts.
     fn avoided_for(self) -> Span {
         match self {
-            Self::Volume => Span::secs(900),
+            Self::Volume | Self::Program => Span::secs(900),
             Self::Room => Span::secs(360),
         }
     }
@@ -106,6 +117,12 @@ impl Nodes {
         full.collect()
     }
 
+    /// The names of the machines whose disks hang.
+    pub fn hung_disks(&self) -> Vec<String> {
+        let hung = self.fleet.machines.iter().filter(|(id, _)| self.disk_hangs(id));
+        hung.map(|(_, machine)| machine.name.clone()).collect()
+    }
+
     /// They are kept apart from the report, a change of which has the whole cluster described anew.
     pub fn take_counters(&mut self, id: &MachineId, report: &mut Report) {
         if let Some((counters, link)) = report.counters.take().zip(self.links.get_mut(id)) {
@@ -140,6 +157,7 @@ impl Nodes {
             datasets: datasets_of(machine)
                 .map(|all| all.iter().map(|item| item.name.clone()).compact_collect()),
             lacks_volume_of: avoiding(id, Lack::Volume),
+            lacks_program_of: avoiding(id, Lack::Program),
             lacks_room_for: avoiding(id, Lack::Room),
             state: self.disk(id).cloned().unwrap_or_default(),
         };
@@ -186,6 +204,10 @@ impl AgentDisks for Keeper {
 
     fn full(&self) -> Vec<(String, &'static str)> {
         lock(&self.state).nodes.full_disks()
+    }
+
+    fn hung(&self) -> Vec<String> {
+        lock(&self.state).nodes.hung_disks()
     }
 
     fn counters(&self) -> Vec<(String, Arc<MachineCounters>)> {
@@ -244,7 +266,7 @@ impl Asking<'_> {
                     failed("its agent has an older version")
                 }
                 None if nodes.is_answering(id) && clock::now() < self.until => return None,
-                None => failed("its agent does not answer"),
+                None => failed(nodes.why_no_answer(id)),
             };
             Some(MachineStorage { node: Some(machine.name.clone()), ..answer })
         };

@@ -57,6 +57,18 @@ impl Keeper {
         state.nodes.member(&attempt.kept.places.get(rank as usize)?.machine).map(|_| attempt.secret(rank))
     }
 
+    /// None for a rank that is to leave a hung disk. Its guard then gets no answer at all, as on a machine that is cut
+    /// off, so its lease runs out before the peer gives it up. Even an answer without a renewal could extend that lease.
+    fn secret_for_answers(&self, key: AttemptKey, rank: u32) -> Option<Vec<u8>> {
+        let secret = self.rank_secret(key, rank)?;
+        let state = lock(&self.state);
+        let attempt = state.attempts.get(&key)?;
+        let is_cut_off = state.nodes.disk_hangs(&attempt.kept.places.get(rank as usize)?.machine)
+            && attempt.phase(rank) == Phase::Running
+            && attempt.loses_little_by_moving();
+        if is_cut_off { None } else { Some(secret) }
+    }
+
     /// Gives the right to run, once and durably, when a guard of every rank has asked for it.
     fn begin(&self, key: AttemptKey, attempt: &mut Attempt, rank: u32, guard: &str) {
         attempt.asked.insert(rank, guard.to_owned());
@@ -123,11 +135,11 @@ impl GuardListener for Keeper {
     }
 
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>> {
-        self.rank_secret(key, 0)
+        self.secret_for_answers(key, 0)
     }
 
     fn secret_of_part(&self, key: AttemptKey, part: &str) -> Option<Vec<u8>> {
-        self.rank_secret(key, rank_of(part))
+        self.secret_for_answers(key, rank_of(part))
     }
 
     fn heard(&self, question: Question) -> Answer {

@@ -381,9 +381,11 @@ impl Keeper {
         state.allow_for_pause();
         let (KeeperState { nodes, attempts, .. }, now) = (&mut *state, clock::now());
         let Some(attempt) = attempts.get_mut(&key).filter(|attempt| !attempt.is_closed) else { return };
+        let machines = attempt.kept.places.iter().map(|place| &place.machine);
+        attempt.hung = machines.filter(|id| nodes.disk_hangs(id)).cloned().compact_collect();
         if attempt.begun.is_none() {
-            let down = attempt.kept.places.iter().find(|place| nodes.is_down(&place.machine));
-            if let Some(why) = down.map(|place| format!("its node {} does not answer", place.node)) {
+            let down = attempt.places().find(|(_, place)| nodes.is_down(&place.machine));
+            if let Some(why) = down.map(|(rank, _)| attempt.why_lost(rank)) {
                 self.close_unstarted(state, key, Outcome::Refused(why));
             }
             return;

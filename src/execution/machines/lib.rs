@@ -87,7 +87,7 @@ pub use self::stand_in::guard_main;
 /// The backend's name.
 pub const KIND: &str = starling_model::config::MachinesConfig::BACKEND;
 /// The reason why an attempt is unreachable has these words if its machine is back without it.
-pub const REPORTS_GONE: &str = " reports that ";
+const REPORTS_GONE: &str = starling_model::cause::Remark::NodeReportsGone.words();
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the backend is told.
@@ -109,6 +109,8 @@ pub struct MachinesConfig {
     pub hidden: Vec<PathBuf>,
     /// The time that a gang's ranks get after one of them has failed.
     pub notice: Span,
+    /// A machine steps aside once a write to its disk has taken this long.
+    pub disk_grace: Span,
     /// The allowance for clocks and for the time that a kill takes.
     pub leeway: Leeway,
     /// How much output is kept.

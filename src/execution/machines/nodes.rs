@@ -30,6 +30,7 @@ const DOWN_AFTER: Span = Span::secs(20);
 const CHECKS_MAX: usize = 20;
 /// The status of a machine that may get jobs, although its agent has yet to find the peer.
 pub const EXPECTED: &str = "its agent has not connected since the peer started";
+const DISK_HANGS: &str = "its disk hangs";
 
 /// An agent's connection.
 pub struct Link {
@@ -42,6 +43,8 @@ pub struct Link {
     pub repairs: u64,
     /// With the time of their arrival.
     pub counters: Option<(Instant, Arc<starling_backend::machine_counters::MachineCounters>)>,
+    /// Its last ping has said that its disk finishes no write.
+    pub disk_hangs: bool,
 }
 
 pub struct Nodes {
@@ -147,8 +150,22 @@ impl Nodes {
         clock::now().since(*self.heard.get(id).unwrap_or(&self.began))
     }
 
-    pub fn is_down(&self, id: &MachineId) -> bool {
+    pub fn is_silent(&self, id: &MachineId) -> bool {
         self.member(id).is_none() || self.silence(id) >= DOWN_AFTER
+    }
+
+    pub fn disk_hangs(&self, id: &MachineId) -> bool {
+        self.links.get(id).is_some_and(|link| link.disk_hangs)
+    }
+
+    /// A machine whose disk hangs can start and send nothing, just like a silent one.
+    pub fn is_down(&self, id: &MachineId) -> bool {
+        self.is_silent(id) || self.disk_hangs(id)
+    }
+
+    /// What is wrong with a machine that is down, or from which no answer can be expected.
+    pub fn why_no_answer(&self, id: &MachineId) -> &'static str {
+        if self.disk_hangs(id) { DISK_HANGS } else { "its agent does not answer" }
     }
 
     /// Stores which machines are down. After a failure, the next look tries again.
@@ -183,7 +200,7 @@ impl Nodes {
     }
 
     pub fn is_answering(&self, id: &MachineId) -> bool {
-        self.links.contains_key(id) && self.silence(id).to_std() < PING_EVERY * 2
+        self.links.contains_key(id) && !self.disk_hangs(id) && self.silence(id).to_std() < PING_EVERY * 2
     }
 
     /// Whether to wait for an ended rank's agent. A result is worth a long wait, but a job that must run again is not.
@@ -218,7 +235,7 @@ impl Nodes {
                 "it keeps running, because it has files of jobs that the peer did not get".into()
             }
             _ if machine.is_leaving => "it is leaving, once its jobs have handed over their files".into(),
-            _ if !is_expected && !self.is_answering(id) => "its agent does not answer".into(),
+            _ if !is_expected && !self.is_answering(id) => self.why_no_answer(id).into(),
             Some(link) if link.hello.version != VERSION => {
                 format!(
                     "its agent has version {}. Install {VERSION} there, and restart the agent",
@@ -316,7 +333,8 @@ impl Nodes {
             images: self.common_images(),
             ..NodesNews::default()
         };
-        let why = match self.full_disks().first() {
+        let hung = self.hung_disks().into_iter().map(|name| (name, DISK_HANGS));
+        let why = match hung.chain(self.full_disks()).next() {
             _ if machines.is_empty() => "it has no machines; `starling node token` adds one".to_owned(),
             Some((name, cause)) => {
                 format!("none of its machines takes jobs ({name}: {cause}); see `starling node list`")

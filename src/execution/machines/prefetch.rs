@@ -84,6 +84,7 @@ impl<'a> Prefetch<'a> {
                 Some((PartState::Fails, why)) => {
                     failure = Some(words(&format!("{}: {why}", machine.name), 300))
                 }
+                _ if nodes.disk_hangs(id) => failure = Some(format!("the disk of {} hangs", machine.name)),
                 _ if nodes.is_down(id) => failure = Some(format!("{} does not answer", machine.name)),
                 _ => is_coming = true,
             }

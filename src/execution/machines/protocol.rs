@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_backend::machine_counters::MachineCounters;
-use starling_base::{PeerName, TraceId, TreeId, WallTime};
+use starling_base::{PeerName, Span, TraceId, TreeId, WallTime};
 use starling_model::drivers::Versions;
 use starling_model::files::{CheckpointId, DatasetUse, Tree};
 use starling_model::report::Item;
@@ -91,6 +91,8 @@ pub enum ToPeer {
     Report(Box<Report>),
     Log(LogChunk),
     Ping,
+    /// Takes the place of every ping while the agent's disk hangs. Only a peer that sets `disk_grace` gets it.
+    DiskHangs,
 }
 
 /// What all machines of the cluster have in common.
@@ -102,6 +104,9 @@ pub struct Welcome {
     pub settings: String,
     /// The peer's own files, for an agent on the peer's machine to hide from jobs.
     pub hidden: Vec<PathBuf>,
+    /// The agent's disk hangs once a write has taken this long. None from an older peer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_grace: Option<Span>,
 }
 
 /// What all ranks of an attempt are given.

@@ -418,7 +418,7 @@ impl Nodes {
         {
             let (is_listed, id) = (listed.remove(&machine), self.named(&machine));
             // An agent that answers outweighs any list.
-            let is_silent = id.as_ref().is_none_or(|id| self.is_down(id));
+            let is_silent = id.as_ref().is_none_or(|id| self.is_silent(id));
             let own = self.track(&machine, now);
             let is_gone = !is_listed
                 && is_silent

@@ -94,6 +94,7 @@ impl Lab {
                 problem: None,
                 repairs: 0,
                 counters: Default::default(),
+                disk_hangs: false,
             },
         );
         self.nodes.heard.insert(hash(""), clock::now());

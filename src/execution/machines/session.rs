@@ -8,11 +8,11 @@ use data_encoding::{BASE64, HEXLOWER};
 use starling_base::text::words;
 use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_model::node_health::REASON_MAX;
 use starling_os::log_times::Mark;
 use starling_os::{clock, task};
 use starling_protocol::BackendEvent;
-use starling_supervisor::isolation::volumes::VolumePlan;
 use starling_supervisor::replica::tunnel::Tunnel;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 
@@ -103,6 +103,7 @@ impl Session {
             problem: None,
             repairs: 0,
             counters: None,
+            disk_hangs: false,
         };
         nodes.links.insert(self.id.clone(), link);
         nodes.heard.insert(self.id.clone(), clock::now());
@@ -124,13 +125,14 @@ impl Session {
         };
         let speak = async {
             let config = &self.keeper.config;
-            let (cluster, settings, hidden) =
-                (config.peer.clone(), config.settings.clone(), config.hidden.clone());
-            send(
-                &mut writer,
-                &ToAgent::Welcome(Welcome { cluster, version: VERSION.into(), settings, hidden }),
-            )
-            .await?;
+            let welcome = Welcome {
+                cluster: config.peer.clone(),
+                version: VERSION.into(),
+                settings: config.settings.clone(),
+                hidden: config.hidden.clone(),
+                disk_grace: Some(config.disk_grace),
+            };
+            send(&mut writer, &ToAgent::Welcome(welcome)).await?;
             let mut known = BTreeSet::new();
             loop {
                 tokio::select! {
@@ -200,7 +202,15 @@ impl Session {
         state.nodes.member(&self.id).filter(|_| self.is_current(state))?;
         state.nodes.heard.insert(self.id.clone(), clock::now());
         match message {
-            ToPeer::Ping => Some(ToAgent::Ping),
+            ToPeer::Ping | ToPeer::DiskHangs => {
+                let hangs = matches!(message, ToPeer::DiskHangs);
+                let link = state.nodes.links.get_mut(&self.id)?;
+                if link.disk_hangs != hangs {
+                    link.disk_hangs = hangs;
+                    state.nodes.publish(&self.keeper.out);
+                }
+                Some(ToAgent::Ping)
+            }
             ToPeer::Log(chunk) => self.store(state, &chunk),
             ToPeer::Report(mut report) => {
                 for (id, rank) in std::mem::take(&mut report.ranks) {
@@ -304,14 +314,17 @@ impl Session {
                 let node = &attempt.kept.places[rank as usize].node;
                 let on_node = |why: &str| words(&format!("node {node}: {why}"), NOTE_BYTES_MAX);
                 let outcome = match ended.outcome {
-                    // A withdrawn offer does not count against the job, which can wait for another machine.
-                    Outcome::NotStarted(why)
-                        if VolumePlan::is_unavailable(&why)
-                            && state.nodes.avoid(key.job, &self.id, Lack::Volume, machines(attempt)) =>
-                    {
-                        Outcome::Refused(on_node(&why))
+                    Outcome::NotStarted(why) => {
+                        let lack = Cause::of_start(&why).and_then(Lack::of);
+                        // Machines differ, so the cluster gives its verdict only when no other is left to try.
+                        if lack
+                            .is_some_and(|lack| state.nodes.avoid(key.job, &self.id, lack, machines(attempt)))
+                        {
+                            Outcome::Refused(on_node(&why))
+                        } else {
+                            Outcome::NotStarted(on_node(&why))
+                        }
                     }
-                    Outcome::NotStarted(why) => Outcome::NotStarted(on_node(&why)),
                     Outcome::Refused(why) | Outcome::Stopped(why) => Outcome::Refused(on_node(&why)),
                     _ => Outcome::Refused(on_node("its supervisor ended before the job started")),
                 };

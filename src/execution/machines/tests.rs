@@ -8,6 +8,7 @@ use starling_model::{Outcome, pause};
 use starling_supervisor::channel;
 use starling_supervisor::files::ended_now;
 use starling_supervisor::guard::remote::{Question, What};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::attempt::{Attempt, RankEnd};
 use super::fleet::Fleet;
@@ -32,6 +33,7 @@ async fn peer(folder: &std::path::Path) -> (MachinesBackend, Ear) {
         settings: String::new(),
         hidden: Vec::new(),
         notice: Span::ZERO,
+        disk_grace: pause::GRACE_DEFAULT,
         leeway: Leeway::DEFAULT,
         logs: LogLimits::default(),
         attempts_kept: 1,
@@ -50,23 +52,91 @@ fn credential_of_a() -> String {
     serde_json::from_str::<Membership>(include_str!("fixtures/agent.json")).expect("it opens").credential()
 }
 
+/// Connects as an agent of an older release, and returns the peer's first message.
+async fn greet_as_a(
+    backend: &MachinesBackend,
+    protocol: u32,
+) -> (ToAgent, impl AsyncRead + AsyncWrite + Unpin + use<>) {
+    let mut config = channel::client_config(&backend.keeper.files.certificate).expect("a certificate");
+    config.alpn_protocols = vec![channel::AGENT_PROTOCOL.into()];
+    let socket = tokio::net::TcpStream::connect(backend.listening.get().expect("it listens"))
+        .await
+        .expect("connected");
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    let mut stream = connector.connect(channel::server_name().expect("a name"), socket).await.expect("TLS");
+    let stored: Hello = serde_json::from_str(include_str!("fixtures/hello-1.json")).expect("it opens");
+    send(&mut stream, &Hello { protocol, credential: credential_of_a(), ..stored }).await.expect("sent");
+    (receive::<ToAgent>(&mut stream, MESSAGE_BYTES_MAX).await.expect("an answer"), stream)
+}
+
+/// Sends a ping of this kind as it is written on the wire, and waits until the peer has answered it.
+async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), kind: &str) {
+    send(stream, &kind).await.expect("sent");
+    while !matches!(receive(stream, MESSAGE_BYTES_MAX).await.expect("an answer"), ToAgent::Ping) {}
+}
+
+#[tokio::test]
+async fn a_machine_whose_disk_hangs_is_down_and_gives_back_what_it_has_not_started() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (backend, _ear) = peer(folder.path()).await;
+    let (welcome, mut stream) = greet_as_a(&backend, 1).await;
+    assert!(matches!(welcome, ToAgent::Welcome(welcome) if welcome.disk_grace == Some(pause::GRACE_DEFAULT)));
+    ping(&mut stream, "disk_hangs").await;
+    let node = &backend.nodes()[1];
+    assert_eq!((node.is_down, node.unavailable.as_deref()), (true, Some("its disk hangs")));
+    assert_eq!(backend.keeper.hung(), ["a"]);
+    backend.keeper.look();
+    let ended = backend.keeper.dir(key(1)).ended().expect("it is read").expect("it has ended");
+    assert!(matches!(ended.outcome, Outcome::Refused(_)), "{ended:?}");
+    ping(&mut stream, "ping").await;
+    assert!(!backend.nodes()[1].is_down && backend.keeper.hung().is_empty());
+}
+
+#[tokio::test]
+async fn on_a_hung_disk_only_a_rank_that_loses_little_gets_no_lease_and_it_is_not_given_up_early() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (backend, _ear) = peer(folder.path()).await;
+    let keeper = &backend.keeper;
+    for rank in 0..2 {
+        let part = format!("node-{rank}");
+        keeper.heard(Question {
+            key: key(1),
+            part,
+            guard: "guard".into(),
+            nonce: String::new(),
+            what: What::Begin,
+        });
+    }
+    let (_, mut stream) = greet_as_a(&backend, 1).await;
+    let answered = || ["node-0", "node-1"].map(|part| keeper.secret_of_part(key(1), part).is_some());
+    ping(&mut stream, "disk_hangs").await;
+    // Whether it has started, has checkpoints and has a grace period.
+    for (case, is_answered) in [
+        ((true, false, true), true),
+        ((true, true, false), true),
+        ((false, false, true), false),
+        ((true, true, true), false),
+    ] {
+        let (has_started, has_checkpoints, has_grace) = case;
+        for attempt in lock(&keeper.state).attempts.values_mut() {
+            attempt.has_started = has_started;
+            attempt.kept.work.transfers = None;
+            attempt.kept.work.checkpoint = has_checkpoints.then(|| "/saves".into());
+            attempt.kept.work.spec.on_lost_contact.grace = has_grace.then_some(Span::secs(3_600));
+        }
+        assert_eq!(answered(), [true, is_answered], "{case:?}");
+    }
+    keeper.look();
+    assert!(keeper.is_live(key(1)), "its lease has not run out");
+    ping(&mut stream, "ping").await;
+    assert_eq!(answered(), [true, true]);
+}
+
 #[tokio::test]
 async fn an_agent_of_another_version_keeps_its_ranks_but_gets_no_new_ones() {
     let folder = tempfile::tempdir().expect("a folder");
     let (backend, _ear) = peer(folder.path()).await;
-    let greet = async |protocol| {
-        let mut config = channel::client_config(&backend.keeper.files.certificate).expect("a certificate");
-        config.alpn_protocols = vec![channel::AGENT_PROTOCOL.into()];
-        let socket = tokio::net::TcpStream::connect(backend.listening.get().expect("it listens"))
-            .await
-            .expect("connected");
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-        let mut stream =
-            connector.connect(channel::server_name().expect("a name"), socket).await.expect("TLS");
-        let stored: Hello = serde_json::from_str(include_str!("fixtures/hello-1.json")).expect("it opens");
-        send(&mut stream, &Hello { protocol, credential: credential_of_a(), ..stored }).await.expect("sent");
-        (receive::<ToAgent>(&mut stream, MESSAGE_BYTES_MAX).await.expect("an answer"), stream)
-    };
+    let greet = async |protocol| greet_as_a(&backend, protocol).await;
     assert!(
         matches!(greet(2).await.0, ToAgent::Refused { why, is_final: false } if why.contains("an agent of 0.1.9"))
     );

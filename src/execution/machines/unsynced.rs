@@ -91,7 +91,7 @@ impl<'a> Request<'a> {
         let nodes = &lock(&self.keeper.state).nodes;
         let report = match nodes.links.get(&self.id) {
             Some(link) if nodes.is_answering(&self.id) => &link.report,
-            _ => return Err("its agent does not answer".into()),
+            _ => return Err(nodes.why_no_answer(&self.id).into()),
         };
         let Some(answers) = &report.unsynced_answers else {
             // A new connection has no report yet.

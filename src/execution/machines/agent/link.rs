@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use data_encoding::{BASE64, HEXLOWER};
@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 use starling_base::address::Address;
 use starling_model::architecture;
 use starling_model::config::MachinesConfig;
-use starling_os::{network, say};
+use starling_os::{network, say, task};
 use starling_supervisor::channel::{AGENT_PROTOCOL, CONNECT_TIME};
 use starling_supervisor::files::{optional, read_json, write_json};
 use starling_supervisor::guard::node_probe::unverified_client;
 use starling_supervisor::replica::tunnel::FarEnd;
 use starling_supervisor::{channel, route};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::{AgentError, AgentOptions, Event};
+use super::{AgentError, AgentOptions, Event, hung_disk};
 use crate::protocol::{
     Hello, MESSAGE_BYTES_MAX, PIN_LENGTH, PING_EVERY, PROTOCOL, TOKEN_PREFIX, ToAgent, ToPeer, VERSION,
     Welcome, derive, hash, random_secret, receive, send,
@@ -52,7 +52,7 @@ impl Membership {
 pub struct Link {
     file: PathBuf,
     saved: Membership,
-    pub membership: Membership,
+    membership: Membership,
     token: Option<String>,
     /// Where other machines reach this one, if the operator has said so.
     address: Option<IpAddr>,
@@ -60,8 +60,15 @@ pub struct Link {
 }
 
 /// A connection that the peer has accepted.
-pub struct Connection {
+struct Connection {
     stream: FarEnd,
+    welcome: Welcome,
+    address: IpAddr,
+}
+
+/// What the first connection has settled.
+pub struct Joined {
+    pub membership: Membership,
     pub welcome: Welcome,
     pub address: IpAddr,
 }
@@ -197,7 +204,7 @@ impl Link {
     }
 
     /// Tries until the peer accepts this machine, or refuses it for good.
-    pub async fn connect(&mut self) -> Result<Connection, AgentError> {
+    async fn connect(&mut self) -> Result<Connection, AgentError> {
         let (mut pause, mut said, peer) =
             (Duration::from_millis(50), String::new(), self.membership.peer.clone());
         loop {
@@ -222,14 +229,64 @@ impl Link {
         }
     }
 
-    /// Carries messages until the peer refuses this machine.
-    pub(super) async fn run(mut self, mut connection: Connection, events: mpsc::UnboundedSender<Event>) {
+    /// Connects, and then carries messages for as long as anybody takes `events`.
+    ///
+    /// The link has a thread of its own, because a disk that hangs can block all others, and the peer must hear of that.
+    pub(super) async fn start(
+        mut self,
+        state: &Path,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Result<Joined, AgentError> {
+        let (joined, first) = oneshot::channel();
+        let state = state.to_owned();
+        let listener = events.clone();
+        let work = async move {
+            let connection = match self.connect().await {
+                Ok(connection) => connection,
+                Err(error) => return drop(joined.send(Err(error))),
+            };
+            let (hangs, disk) = watch::channel(false);
+            if let Some(grace) = connection.welcome.disk_grace {
+                task::spawn(hung_disk::watch(state, grace, hangs));
+            }
+            let membership = self.membership.clone();
+            let welcome = connection.welcome.clone();
+            // Nobody listens once the agent is stopping.
+            let _ = joined.send(Ok(Joined { membership, welcome, address: connection.address }));
+            self.run(connection, events, disk).await;
+        };
+        std::thread::Builder::new().name("link".into()).spawn(move || {
+            let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime,
+                Err(error) => return say!("starling: cannot start the link to the peer: {error}"),
+            };
+            runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    () = listener.closed() => {}
+                    () = work => {}
+                }
+            });
+            runtime.shutdown_background();
+        })?;
+        first.await.map_err(|_| io::Error::other("its link to the peer has failed"))?
+    }
+
+    /// Carries messages until the peer refuses this machine. `disk` says whether the disk hangs.
+    async fn run(
+        mut self,
+        mut connection: Connection,
+        events: mpsc::UnboundedSender<Event>,
+        mut disk: watch::Receiver<bool>,
+    ) {
         // Nobody listens once the agent is stopping.
         let tell = |event| drop(events.send(event));
         loop {
             let Connection { stream, welcome, address } = connection;
             let ((mut reader, mut writer), (outbox, mut outgoing)) =
                 (tokio::io::split(stream), mpsc::channel(1_024));
+            // An older peer would close the connection.
+            let may_tell_hang = welcome.disk_grace.is_some();
             tell(Event::Connected { welcome, address, outbox });
             let listen = async {
                 while let Ok(message) = receive(&mut reader, MESSAGE_BYTES_MAX).await {
@@ -239,11 +296,14 @@ impl Link {
             let speak = async {
                 let mut pings = tokio::time::interval(PING_EVERY);
                 loop {
-                    let message = tokio::select! {
+                    let queued = tokio::select! {
                         biased;
-                        _ = pings.tick() => ToPeer::Ping,
-                        Some(message) = outgoing.recv() => message,
+                        _ = pings.tick() => None,
+                        Ok(()) = disk.changed() => None,
+                        Some(message) = outgoing.recv() => Some(message),
                     };
+                    let ping = if may_tell_hang && *disk.borrow() { ToPeer::DiskHangs } else { ToPeer::Ping };
+                    let message = queued.unwrap_or(ping);
                     if send(&mut writer, &message).await.is_err() {
                         return;
                     }

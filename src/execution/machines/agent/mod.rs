@@ -5,6 +5,7 @@
 
 mod cache;
 mod disk;
+mod hung_disk;
 mod interface;
 pub(crate) mod link;
 mod logs;
@@ -22,7 +23,7 @@ use starling_backend::machine_counters::{CounterSampler, SAMPLE_EVERY};
 use starling_base::{Bytes, JobId, MilliCpu, PeerName, Span};
 use starling_model::NodeCapacity;
 use starling_model::staging::Part;
-use starling_os::{FileLock, clock, private, say, task};
+use starling_os::{FileLock, clock, private, say};
 use starling_protocol::BackendEvent;
 use starling_supervisor::files::{optional, read_json, write_json};
 use starling_supervisor::guard::remote::LineFile;
@@ -30,7 +31,7 @@ use starling_supervisor::read_only;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use self::link::Link;
+use self::link::{Joined, Link};
 use self::machine::{LEAVE, Machine};
 use self::ranks::Ranks;
 use crate::power::PowerSetter;
@@ -148,10 +149,16 @@ pub fn begin_to_leave(options: &AgentOptions) -> io::Result<bool> {
 }
 
 async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
-    let (mut link, binary) = (Link::open(options)?, std::env::current_exe()?);
-    let connection = link.connect().await?;
-    let (membership, instance) = (link.membership.clone(), link.instance.clone());
-    let (first, address, name) = (connection.welcome.clone(), connection.address, membership.name.clone());
+    let link = Link::open(options)?;
+    let binary = std::env::current_exe()?;
+    let instance = link.instance.clone();
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the loop also feeds this queue, so it must never wait for room"
+    )]
+    let (sender, mut events) = mpsc::unbounded_channel();
+    let Joined { membership, welcome: first, address } = link.start(&options.state, sender.clone()).await?;
+    let name = membership.name.clone();
     let (line, file) = (
         LineFile { addresses: vec![membership.peer.clone()], boot: String::new(), port: 0 },
         options.state.join(rank::LINE),
@@ -160,12 +167,6 @@ async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
     if optional(read_json(&file))?.as_ref() != Some(&line) {
         write_json(&file, &line)?;
     }
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "the loop also feeds this queue, so it must never wait for room"
-    )]
-    let (sender, mut events) = mpsc::unbounded_channel();
-    task::spawn(link.run(connection, sender.clone()));
     let machine =
         Machine::open(options, &binary, membership, &first, sender).await.map_err(AgentError::Failed)?;
     let gpus = machine

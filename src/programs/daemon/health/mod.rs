@@ -254,6 +254,11 @@ impl Monitor {
             self.woken.notify_one();
         }
         state.node_alerts = tickets::of_nodes(&self.cluster, &state.tracker.reports(), clock::wall());
+        let hung = self.backend.agent_disks().map(|disks| disks.hung()).unwrap_or_default();
+        for ticket in tickets::of_hung_disks(&self.cluster, &hung) {
+            state.node_alerts.retain(|other| other.id() != ticket.id());
+            state.node_alerts.push(ticket);
+        }
         let problems = self.backend.machine_pools().map(|pools| pools.problems()).unwrap_or_default();
         state.node_alerts.extend(tickets::of_rentals(&self.cluster, &problems));
         let full = self.backend.agent_disks().map(|disks| disks.full()).unwrap_or_default();

@@ -51,6 +51,17 @@ pub fn of_full_disks(cluster: &PeerName, full: &[(String, &str)]) -> Vec<Alert> 
     alerts
 }
 
+/// `hung` has the agents whose disks hang. Further ones get the tickets of nodes that stay down.
+pub fn of_hung_disks(cluster: &PeerName, hung: &[String]) -> Vec<Alert> {
+    let ticket = |name: &String| {
+        let text = format!(
+            "node {name} at {cluster} has stepped aside, because the disk of its agent's state folder hangs. It returns when that disk answers"
+        );
+        alert(AlertKind::NodeFailed, &format!("{cluster}/{name}"), Severity::Warning, &text)
+    };
+    hung.iter().take(FULL_DISKS_MAX).map(ticket).collect()
+}
+
 /// `failing` has the work that keeps failing, with its last error. All of it is one incident.
 pub fn of_retries(peer: &PeerName, failing: &BTreeMap<String, String>) -> Vec<Alert> {
     let subject = OtherKind::RETRYING.subject(peer);
