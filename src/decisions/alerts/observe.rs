@@ -66,7 +66,23 @@ pub fn of_members(view: &View, me: &PeerName, own: &[Alert]) -> Vec<Seen> {
         }
         out.extend(said(name, member).map(|alert| Seen { alert, under }));
     }
-    out
+    join_retries(out)
+}
+
+/// All the work that keeps failing at one peer is one incident, whose text must name every part of it.
+fn join_retries(all: Vec<Seen>) -> Vec<Seen> {
+    let mut joined: Vec<Seen> = Vec::with_capacity(all.len());
+    for seen in all {
+        let Alert { kind, subject, text, .. } = &seen.alert;
+        if OtherKind::of_alert(*kind, subject) == Some(OtherKind::RETRYING)
+            && let Some(first) = joined.iter_mut().find(|other| other.alert.subject == *subject)
+        {
+            first.alert.text = format!("{}; {text}", first.alert.text);
+        } else {
+            joined.push(seen);
+        }
+    }
+    joined
 }
 
 /// What a member says of itself. Only itself: what it says of others is not taken from it.

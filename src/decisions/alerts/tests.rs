@@ -77,6 +77,23 @@ fn name(text: &str) -> starling_base::PeerName {
 }
 
 #[test]
+fn the_incident_about_failing_work_names_every_notifier() {
+    let subject = starling_model::files_alert::OtherKind::RETRYING.subject(&name("a"));
+    let failing = ["mail fails", "pager fails"].map(|text| Alert {
+        kind: AlertKind::Other,
+        subject: subject.clone(),
+        severity: Severity::Warning,
+        text: text.into(),
+    });
+    let mut book = Book::default();
+    for second in [0, 3_600] {
+        step(&mut book, second, &view(&[("a", Alive)], false), &failing);
+    }
+    let texts: Vec<&str> = book.open().map(|incident| incident.text.as_str()).collect();
+    assert_eq!(texts, ["mail fails; pager fails"]);
+}
+
+#[test]
 fn a_lost_cluster_is_one_incident_from_suspicion_to_recovery() {
     let mut book = Book::default();
     let well = view(&[("a", Alive), ("b", Alive), ("c", Alive)], false);

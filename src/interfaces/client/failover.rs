@@ -46,7 +46,10 @@ impl Endpoint {
             other => other,
         })?;
         match is_shut_out {
-            true => Err(ClientFailure::Unreachable(self.target.clone(), "its mesh refuses it".into())),
+            true => Err(ClientFailure::Unreachable(
+                self.target.clone(),
+                "its mesh refuses it, or its disk hangs".into(),
+            )),
             false => Ok(()),
         }
     }
@@ -94,7 +97,7 @@ impl Peers {
         loop {
             tokio::time::sleep(WATCH_EVERY).await;
             if self.replaced_after(peer, WATCH_EVERY).await {
-                return ClientFailure::Broken(peer.clone(), "the peer stopped answering".into());
+                return ClientFailure::Broken(peer.clone(), "the peer has become unavailable".into());
             }
         }
     }

@@ -20,5 +20,5 @@ pub const COMPLIANCE_HEADER: &str = "starling-compliance";
 pub fn copy_allowance(code: &Tree) -> Duration {
     Duration::from_secs((60 + (code.bytes.0 >> 20) + code.files / 200).min(24 * 3_600))
 }
-/// Marks the answers of a peer that the other members refuse, so that a client turns to one of those.
+/// Marks the answers of a peer that the other members refuse or whose disk hangs, so that a client turns to another.
 pub const SHUT_OUT_HEADER: &str = "starling-shut-out";

@@ -221,7 +221,7 @@ impl Asking {
             match result {
                 Err(Failure::Client(_)) if restarts < RESTARTS_MAX && self.client.replaced(&peer).await => {
                     starling_os::say!(
-                        "starling: {peer} stopped answering; continuing at {}",
+                        "starling: {peer} is unavailable; continuing at {}",
                         self.client.target()
                     );
                     restarts += 1;

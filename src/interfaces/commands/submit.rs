@@ -30,9 +30,9 @@ const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
 /// Of a submission without a key whose outcome is unknown.
 pub const MAY_BE_THERE: &str = "the job may have been accepted; check `starling jobs` first, because submitting again can create a duplicate unless the job has a `job_id`";
 
-/// What a submit says while it waits for the second copy of its code.
-const COPYING: &str = "copying the code to a second cluster; the job is already recorded and may still run if you \
-                       interrupt this, so look in `starling jobs` before you submit it again";
+/// What a submit with code says while it waits. It cannot tell how far the peer has come.
+const COPYING: &str = "waiting for the peer to record the job and copy its code to a second cluster; the job may \
+                       still run if you interrupt this, so look in `starling jobs` before you submit it again";
 
 /// What `run` says after a failure, if the user may have expected an upload.
 const NO_FOLDER: &str = "starling: in case the job needs files from here: no folder was uploaded, because the command names no file in this one; `--workdir .` uploads it";
@@ -101,7 +101,8 @@ pub async fn run_in(
         && here.read_dir().is_ok_and(|mut entries| entries.next().is_some());
     let reply =
         send(asking, Draft { folder, no_upload: args.no_upload, ..Draft::new(document) }, after).await?;
-    let is_explained = reply.text.contains("job isolation hides");
+    let is_explained =
+        reply.document["jobs"][0]["cause"]["code"] == starling_model::cause::Cause::ProgramHidden.code();
     if may_miss_folder && reply.code == exit::JOB_FAILED && !is_explained {
         say!("{NO_FOLDER}");
     }
@@ -239,7 +240,7 @@ async fn place(
         if sent_before && !keyed && !has_job_id && own_key.is_none() {
             return Err(Failure::Io("the job has no idempotency key, so it was not sent again".into()));
         }
-        let mut job = Uploader::new(one, false).ready(draft.clone()).await?;
+        let mut job = Uploader::new(one, false).keyed(keyed).ready(draft.clone()).await?;
         sent = true;
         let mut taken = post_job(one, &mut job, key.clone().or(own_key.clone())).await;
         // A key cannot be checked on the small side of a partition, which must not stop a job that asked for none.
@@ -259,7 +260,7 @@ async fn place(
     let mut error = failure.document().error;
     if sent_before {
         error.message =
-            format!("the first peer stopped answering, so the outcome is unknown: {}", error.message);
+            format!("the first peer became unavailable, so the outcome is unknown: {}", error.message);
         (error.code, error.hint) = ("outcome_unknown".into(), "submit it again with the same key".into());
     } else if keyed || !sent || failure.code() != exit::UNKNOWN {
         return Err(failure);

@@ -57,6 +57,8 @@ pub struct State {
     /// How long ago a peer was heard, and measured its links; others: at the beginning of time.
     pub heard_ago: BTreeMap<PeerName, Span>,
     pub isolated: bool,
+    /// Its own disk hangs, so its core takes no request.
+    pub disk_hangs: bool,
     /// Regions; others have one of their own.
     pub regions: BTreeMap<PeerName, String>,
     pub health: BTreeMap<PeerName, HealthReport>,
@@ -226,6 +228,9 @@ impl Fake {
         let gpus = |n| BTreeMap::from([("A100-80G".to_owned(), n)]);
         let mut queue =
             QueueReport { gpus_free: gpus(3), gpus_total: gpus(8), running: 5, ..QueueReport::default() };
+        if state.disk_hangs && *peer == self.me {
+            queue = starling_protocol::disk_watch::while_hanging(&queue);
+        }
         if state.no_gpus.contains(peer) {
             (queue.gpus_free, queue.gpus_total) = Default::default();
         }
@@ -366,6 +371,9 @@ impl PeerHandle for Fake {
         self.others.lock().expect("others").keys().chain([&self.me]).map(info).collect()
     }
     async fn call(&self, request: ClientRequest) -> Result<ClientResponse, CallError> {
+        if self.state.lock().expect("state").disk_hangs {
+            return Err(CallError::Stopping);
+        }
         if let Some(error) = self.state.lock().expect("state").fails_once.take() {
             return Ok(ClientResponse::Error(error));
         }

@@ -340,6 +340,12 @@ pub(super) fn passing(
         return part("capacity");
     }
     match member.liveness {
+        // It still answers, and its report says why it is closed.
+        Liveness::Lost if starling_model::stop_cause::disk_hangs(Some(report)) => {
+            return Some(Reason::Closed {
+                why: starling_model::stop_cause::ClosureCause::DiskHangs.sentence(),
+            });
+        }
         Liveness::Lost => return Some(Reason::Lost),
         Liveness::Suspect => return Some(Reason::Suspect),
         Liveness::Alive => {}

@@ -242,7 +242,12 @@ fn every_reason_is_typed_and_in_words() {
     let (codes, ever, _) = one("", &|m| m.witness = true);
     assert!(codes.starts_with("witness") && !ever);
     type Change = &'static dyn Fn(&mut MemberView);
-    let passing: [(&str, Change, &str); 9] = [
+    fn hang(member: &mut MemberView) {
+        member.liveness = Liveness::Lost;
+        queue(member, |q| q.closed = Some("its disk hangs".into()));
+    }
+    let passing: [(&str, Change, &str); 10] = [
+        ("closed", &hang, "its disk hangs"),
         ("lost", &|m| m.liveness = Liveness::Lost, "has stopped answering"),
         ("suspect", &|m| m.liveness = Liveness::Suspect, "not been heard from recently"),
         ("drains", &|m| m.draining = true, "takes no new jobs"),

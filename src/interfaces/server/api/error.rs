@@ -93,9 +93,6 @@ impl ApiError {
     fn parts(&self) -> (StatusCode, &'static str, &'static str) {
         use StatusCode as S;
         match self {
-            Self::BadRequest(text) if text.starts_with("id: no job") || text.starts_with("id: not a job") => {
-                (S::BAD_REQUEST, "bad_request", "`starling jobs` lists the names and ids of your jobs")
-            }
             Self::BadRequest(_) => {
                 (S::BAD_REQUEST, "bad_request", "see /v1/openapi.json for the accepted parameters")
             }
@@ -138,9 +135,6 @@ impl ApiError {
                 (S::NOT_FOUND, "no_such_incident", "list them with `starling incident list --past`")
             }
             Self::NoNode(_) => (S::NOT_FOUND, "not_found", "list them with `starling node list`"),
-            Self::NotFound(what) if what.starts_with("tenant ") => {
-                (S::NOT_FOUND, "not_found", "`starling whoami` shows your tenants")
-            }
             Self::NotFound(_) => (
                 S::NOT_FOUND,
                 "not_found",
@@ -180,6 +174,12 @@ impl ApiError {
             }
             Self::Passed(..) => (S::BAD_GATEWAY, "passed", ""),
         }
+    }
+
+    /// The same error with a hint that fits it better than that of its kind.
+    pub(super) fn with_hint(self, hint: &str) -> Self {
+        let (status, body) = self.into_body();
+        Self::Passed(status, ErrorBody { hint: hint.into(), ..body })
     }
 
     /// The stable code.
@@ -338,8 +338,13 @@ fn call_parts(error: &CallError) -> (StatusCode, &'static str, &'static str) {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
+        let was_not_taken = matches!(self, Self::Call(CallError::Stopping));
         let (status, body) = self.into_body();
-        (status, Json(ErrorDocument { error: body })).into_response()
+        let mut response = (status, Json(ErrorDocument { error: body })).into_response();
+        if was_not_taken {
+            response.extensions_mut().insert(super::hung_disk::NotTaken);
+        }
+        response
     }
 }
 

@@ -1,12 +1,20 @@
 //! What the API says about a peer that has stepped aside because its disk hangs.
 
-use axum::http::StatusCode;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
 use starling_base::PeerName;
 use starling_client::documents::{Finding, Weight};
+use starling_client::limits::SHUT_OUT_HEADER;
 use starling_model::report::View;
 use starling_model::stop_cause::disk_hangs;
 
-use super::{Api, ApiError};
+use super::{Api, ApiError, limits};
+
+/// Marks the response to a request that the core did not take. It takes none while the peer stops or its disk hangs.
+#[derive(Clone, Copy)]
+pub(super) struct NotTaken;
 
 /// Whether this member has stepped aside.
 pub(super) fn at(view: &View, peer: &PeerName) -> bool {
@@ -23,6 +31,19 @@ pub(super) fn refusal(api: &Api) -> Option<ApiError> {
     Some(super::files::error(StatusCode::SERVICE_UNAVAILABLE, "shut_out", message, hint))
 }
 
+/// Answers what can be answered without the disk. The header makes clients prefer another peer.
+pub(super) async fn answer(refusal: ApiError, api: Api, request: Request, next: Next) -> Response {
+    // A change would wait for the disk, and might be made hours later.
+    let mut served = None;
+    if request.method().is_safe() {
+        served = Some(limits::guard(State(api), request, next).await);
+    }
+    let served = served.filter(|response| response.extensions().get::<NotTaken>().is_none());
+    let mut response = served.unwrap_or_else(|| refusal.into_response());
+    response.headers_mut().insert(SHUT_OUT_HEADER, HeaderValue::from_static("true"));
+    response
+}
+
 /// The findings of `doctor`.
 pub(super) fn findings(view: &View) -> impl Iterator<Item = Finding> {
     view.members.keys().filter(|peer| at(view, peer)).map(|peer| Finding {
@@ -33,4 +54,30 @@ pub(super) fn findings(view: &View) -> impl Iterator<Item = Finding> {
                returns by itself when the disk answers."
             .into(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tower::ServiceExt;
+
+    use super::*;
+    use crate::api::router;
+    use crate::api::tests::send;
+    use crate::fake::Fake;
+
+    #[tokio::test]
+    async fn a_peer_whose_disk_hangs_sends_clients_on_and_is_not_called_stopping_or_cut_off() {
+        let a = Fake::new("a");
+        a.knows("b", Some(router(Fake::new("b"))));
+        a.state.lock().expect("state").disk_hangs = true;
+        let app = router(a);
+        let probe = Request::get("/healthz").body(axum::body::Body::empty()).expect("a request");
+        let response = app.clone().oneshot(probe).await.expect("infallible");
+        assert!(response.headers().contains_key(SHUT_OUT_HEADER));
+        for path in ["/v1/jobs", "/v1/tenants", "/v1/services", "/v1/datasets", "/v1/doctor"] {
+            let text = String::from_utf8(send(&app, "GET", path, "").await.1).expect("text");
+            assert!(text.contains("state folder hangs") && !text.contains("is stopping"), "{path}: {text}");
+            assert!(!text.contains("firewall"), "{path}: {text}");
+        }
+    }
 }

@@ -165,11 +165,8 @@ async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) ->
     }
     let api = gate.api.with_access(Access::of_request(&gate.api, request.extensions()));
     request.extensions_mut().insert(api.clone());
-    // A change would wait for the disk, and might be made hours later.
-    if !request.method().is_safe()
-        && let Some(refusal) = super::hung_disk::refusal(&api)
-    {
-        return refusal.into_response();
+    if let Some(refusal) = super::hung_disk::refusal(&api) {
+        return super::hung_disk::answer(refusal, api, request, next).await;
     }
     let Some((peer, why)) = shut_out_by(&api) else { return limits::guard(State(api), request, next).await };
     // It hears of no revoked token any more, and could only mislead a user.

@@ -2,18 +2,26 @@
 //! and report whether the notification was accepted. Retries are left to `watch`.
 
 use std::process::Stdio;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_base::Span;
+use starling_base::secrets::{scrub, scrub_addresses};
 use starling_base::text::words;
+use starling_base::{Span, lock};
 use starling_http::{Client, Proxies, Request, Url, header};
 use starling_model::config::{NotifierConfig, Through};
 use starling_os::processes::OwnGroup;
-use tokio::io::AsyncWriteExt;
+use starling_os::task;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::ChildStderr;
 
 /// Bytes of an answer, or of what a command says, that are looked at.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// How long a failed program's standard error may stay open, as it does in a child that it has left behind.
+const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
+/// A shorter word among a program's arguments is not taken for a secret.
+const SECRET_BYTES_MIN: usize = 12;
 
 /// Tells people once. The text of a failure has no secret in it.
 pub async fn tell(notifier: &NotifierConfig, notice: Bytes, key: &str) -> Result<(), String> {
@@ -66,19 +74,49 @@ async fn command(run: &[String], notice: &[u8]) -> Result<(), String> {
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .stderr(Stdio::piped())
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .map_err(|e| format!("{program}: {e}"))?;
     let group = OwnGroup::of(&child);
+    let said = Arc::<Mutex<Vec<u8>>>::default();
+    // It outlives this call, so that a child which delivers in the background gets no SIGPIPE.
+    let reader = task::spawn(keep_end(child.stderr.take(), said.clone()));
     if let Some(mut stdin) = child.stdin.take() {
         // One that does not read it may still do its work.
         let _ = stdin.write_all(notice).await;
     }
     let status = child.wait().await.map_err(|e| format!("{program}: {e}"))?;
     group.over();
-    if status.success() { Ok(()) } else { Err(format!("{program}: {status}")) }
+    if status.success() {
+        return Ok(());
+    }
+    let _ = tokio::time::timeout(LAST_WORDS_WITHIN, reader).await;
+    let line = last_line(&lock(&said), arguments);
+    Err(if line.is_empty() { format!("{program}: {status}") } else { format!("{program}: {status}: {line}") })
+}
+
+/// Reads a program's standard error to its end, and keeps the last part in `said`.
+async fn keep_end(stderr: Option<ChildStderr>, said: Arc<Mutex<Vec<u8>>>) {
+    let Some(mut stderr) = stderr else { return };
+    let mut chunk = vec![0; 4_096];
+    while let Ok(length @ 1..) = stderr.read(&mut chunk).await {
+        let mut said = lock(&said);
+        said.extend_from_slice(&chunk[..length]);
+        let excess = said.len().saturating_sub(ANSWER_BYTES_MAX);
+        said.drain(..excess);
+    }
+}
+
+/// The last line that is not blank. Every user sees it, so it lacks credentials and the long words of `arguments`.
+fn last_line(said: &[u8], arguments: &[String]) -> String {
+    let said = String::from_utf8_lossy(said);
+    let line = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
+    let given = arguments.iter().flat_map(|argument| argument.split([' ', '\t', '\n', '\'', '"', '=', ';']));
+    let secrets: Vec<String> =
+        given.filter(|word| word.len() >= SECRET_BYTES_MIN).map(str::to_owned).collect();
+    words(&scrub_addresses(&scrub(line.trim(), &secrets)), 120)
 }
 
 /// Between two tries of one notice.
@@ -89,6 +127,13 @@ pub fn pause(tries: u32) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_failed_program_is_quoted_without_its_secrets() {
+        let script = "seq 50000 >&2; printf 'no relay for %s\\n\\n' $0 >&2; exit 3";
+        let run = ["sh", "-c", script, "https://hooks.example/T0/secret"].map(String::from);
+        assert_eq!(command(&run, b"{}").await, Err("sh: exit status: 3: no relay for REDACTED".into()));
+    }
 
     #[test]
     fn pauses_grow_to_a_minute() {
