@@ -15,6 +15,7 @@ mod datasets;
 mod deploy;
 mod disks;
 mod doctor;
+mod drains;
 mod fake;
 mod faults;
 mod files;
@@ -74,6 +75,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     pytorch::a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one: Long,
     pytorch::an_unmodified_trainer_keeps_its_work_over_three_backends: Long,
     absent_peer::a_confined_job_outlasts_its_peer_and_restarts_when_its_node_is_cut_off: Long,
+    drains::a_gang_survives_ten_drains_of_its_peers_node: Long,
     lost::jobs_on_a_node_that_is_cut_off_restart_end_or_wait_for_an_operator: Long,
     helm::three_commands_lead_from_an_image_to_a_users_first_job: Long,
     helm::the_administrator_of_one_namespace_installs_a_peer_that_keeps_to_its_quota: Long,

@@ -43,6 +43,7 @@ use std::sync::Arc;
 
 use starling_base::text::{WORDS_MAX, node_list, words};
 use starling_base::{Instant, JobId, Span, WallTime};
+use starling_model::cause::{Cause, Fault, Remark};
 use starling_model::groups::HALTED;
 use starling_model::record::{Birth, Change, NOTE_MAX};
 use starling_model::spec::JobSpec;
@@ -57,7 +58,6 @@ use starling_protocol::api::{
 use starling_protocol::message::Message;
 
 use self::attempt::{Attempt, Closed, Phase, Row, Trail, row_key};
-pub(crate) use self::node_disks::TOO_FEW_NODES_SUIT;
 pub(super) use self::rentals::Rentals;
 pub(super) use self::state::Executor;
 use crate::completion::Purpose;
@@ -75,9 +75,7 @@ const NOTICE: Span = Span::secs(10);
 /// How long a drained cluster waits for services to replace their replicas, which may have large models to load.
 const REPLICA_HANDOVER: Span = Span::secs(15 * 60);
 /// Why a cluster refuses a job whose last attempt has just ended there. Peers compare this text, so it must not change.
-pub(crate) const STILL_RECORDING: &str = "is still recording the end of an earlier attempt";
-/// How the refusal begins of a job that waits for particular nodes.
-pub(crate) const LACKS_NODES: &str = "does not fit without these nodes";
+pub(crate) const STILL_RECORDING: &str = Cause::StillRecording.words();
 
 /// What decides, besides free capacity, whether an attempt may start. A method that needs only one of them takes that one.
 pub(crate) struct Gates<'a> {
@@ -422,7 +420,7 @@ impl Executor {
                     self.look_again(cx, key.job);
                 }
             }
-            BackendEvent::Note { key, text } if text == starling_model::pause::UNAVAILABLE => {
+            BackendEvent::Note { key, text } if Remark::Unpausable.is_in(&text) => {
                 self.attempts.entry(key).and_modify(|attempt| attempt.extension.forgo_pause());
             }
             BackendEvent::Note { key, text } => {
@@ -459,7 +457,7 @@ impl Executor {
         attempt.busy = false;
         let outcome = match (&attempt.row.preempted, outcome) {
             (Some(why), Outcome::Stopped(own))
-                if why != HALTED || StopCause::of(&own) == StopCause::Drain =>
+                if Cause::of_stop(why) != Cause::GroupHalted || StopCause::of(&own) == StopCause::Drain =>
             {
                 Outcome::Stopped(why.clone())
             }
@@ -478,6 +476,11 @@ impl Executor {
         if has_failed {
             self.failures.note(key.job, taken.as_ref().unwrap_or(&attempt.row.shares));
         }
+        // A withdrawn offer never counts against the job, whichever version coordinates it.
+        let outcome = match (Fault::of(&outcome), outcome) {
+            (Fault::Site, Outcome::NotStarted(why)) => Outcome::Refused(why),
+            (_, other) => other,
+        };
         let note = attempt.note.clone();
         let words = note.as_ref().map_or_else(String::new, |note| format!(" ({note})"));
         let text = format!("attempt {} ended: {outcome}{words}", key.epoch);
@@ -702,6 +705,9 @@ fn start_command(
     }
     if record.birth.minter == cx.cfg.name && spec.code().is_some() && spec.workdir.is_some() {
         reserved::SUBMITTED_HERE.set(&mut spec.env, &());
+    }
+    if spec.code().is_some() {
+        reserved::SUBMITTED_AT.set(&mut spec.env, &record.submitted_at.0);
     }
     if quota.limits_gpus(&spec.tenant) {
         reserved::HAS_GPU_QUOTA.set(&mut spec.env, &());

@@ -67,6 +67,9 @@ pub enum Amendment {
     /// The job's reason says that this attempt is paused, until it leaves this lease term.
     #[doc(hidden)]
     NotePause(Epoch, (starling_base::ContactId, u64)),
+    /// The job fails, because this attempt was the last of those that showed its fault at every suitable cluster.
+    #[doc(hidden)]
+    GiveUp(Epoch, WallTime),
     /// The successor of this unreachable attempt waits for room at a cluster from this time on, or nowhere.
     #[doc(hidden)]
     QueueSuccessor(Epoch, Option<(starling_base::PeerName, WallTime)>),
@@ -140,6 +143,7 @@ impl JobRecord {
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::ExtendGrace { epoch, grace } => next.extend_grace(*epoch, *grace)?,
             Amendment::NotePause(epoch, term) => next.note_pause(*epoch, *term)?,
+            Amendment::GiveUp(epoch, at) => next.give_up(*epoch, *at)?,
             Amendment::QueueSuccessor(epoch, to) => next.queue_successor(*epoch, to.clone())?,
             Amendment::TieToFolder(epoch) => next.tie(*epoch, false)?,
             Amendment::TieToVolume(epoch) => next.tie(*epoch, true)?,
@@ -173,6 +177,7 @@ impl JobRecord {
                 self.epoch == *epoch && crate::grace::extension(&self.spec) >= Some(*grace)
             }
             Amendment::NotePause(..) => crate::pause::is_reason(&self.reason),
+            Amendment::GiveUp(..) => self.state.is_final(),
             Amendment::QueueSuccessor(_, to) => {
                 self.queued_successor().map(|intent| &intent.to) == to.as_ref().map(|to| &to.0)
             }

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, Epoch, Home, JobId, PeerName, Span, WallTime};
 
 use super::array::ArraySpec;
+use super::cause::Cause;
 use super::group_address::GroupAddress;
 use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Refused};
 use super::recovery::{JUMP, RECOVERED, recoveries};
@@ -25,9 +26,9 @@ use super::spec::JobSpec;
 use crate::reserved;
 
 /// How the reason begins for which the groups of a cancelled job are halted.
-pub const JOB_CANCELLED: &str = "its job was cancelled";
+pub const JOB_CANCELLED: &str = Cause::Cancelled.words();
 /// How a group of a job with `ends_with` is stopped when another has ended. Older peers read it as a drain.
-pub const HALTED: &str = "drain: another group of its job has ended";
+pub const HALTED: &str = Cause::GroupHalted.words();
 /// Bytes that the placement of one group may take in the record: asked for at submission, so that it can be placed later.
 pub const PLACED_BYTES: usize = 1_200;
 /// The same for the homes of its groups, once.
@@ -318,7 +319,7 @@ impl JobRecord {
                     }
                     (std::cmp::Ordering::Equal, Some(_)) => {
                         of.halt = Some(*epoch);
-                        if why.starts_with(JOB_CANCELLED) {
+                        if Cause::of_stop(why) == Cause::Cancelled {
                             // No attempt follows, so nobody need wait out this one.
                             self.end_extension();
                         }
@@ -414,7 +415,7 @@ impl JobRecord {
                 // A recovered job halts whichever earlier epoch runs.
                 let halt = self.group_of.as_ref().and_then(|of| of.halt);
                 let lingers = *epoch == self.epoch
-                    && why.starts_with(JOB_CANCELLED)
+                    && Cause::of_stop(why) == Cause::Cancelled
                     && crate::grace::extension(&self.spec).is_some();
                 closed(epoch) || (halt.is_some_and(|halt| halt <= *epoch) && !lingers)
             }

@@ -5,7 +5,7 @@
 //! - What people write: `input/` reads YAML, JSON, TOML and CSV for `spec_input/` (job files) and `config/` (settings).
 //!   `sbatch/options.rs` lists every option of sbatch, and `pod/` says what a job may add to its pod.
 //! - What released types have no field for: `options.rs`, `config/extra.rs`, `reserved.rs`, `report/labels.rs` and
-//!   `stop_cause.rs`. `feature.rs` says which peers understand it.
+//!   `cause/`. `feature.rs` says which peers understand it.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
@@ -14,6 +14,7 @@ pub mod alert;
 pub mod architecture;
 pub mod array;
 pub mod array_homes;
+pub mod cause;
 pub mod charges;
 pub mod check;
 pub mod checkpoint_interval;

@@ -1,5 +1,6 @@
 //! A move that waits for room at its target, while the job's attempt stays where it is.
 
+use crate::cause::Remark;
 use starling_base::{Epoch, PeerName, WallTime};
 
 use crate::feature::Feature;
@@ -8,13 +9,13 @@ use crate::report::View;
 use crate::{JobRecord, JobState};
 
 /// Who asks for the move of an attempt that its cluster cannot reach.
-const FOR_SILENT_NODE: &str = "Starling, because a node does not answer";
+const FOR_SILENT_NODE: Remark = Remark::MovedForSilentNode;
 
 impl JobRecord {
     /// The move with which the successor of an unreachable attempt waits for room. Its target may be the same cluster.
     #[doc(hidden)]
     pub fn queued_successor(&self) -> Option<&MoveIntent> {
-        self.moving.as_ref().filter(|intent| intent.by == FOR_SILENT_NODE)
+        self.moving.as_ref().filter(|intent| FOR_SILENT_NODE.is_in(&intent.by))
     }
 
     pub(crate) fn queue_successor(
@@ -26,7 +27,7 @@ impl JobRecord {
         if self.epoch != epoch || self.placement.is_none() || self.group_of.is_some() || is_users {
             return Err(Refused::Stale(epoch));
         }
-        self.moving = to.map(|(to, at)| MoveIntent { to, by: FOR_SILENT_NODE.into(), at });
+        self.moving = to.map(|(to, at)| MoveIntent { to, by: FOR_SILENT_NODE.words().into(), at });
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use crate::{JobSpec, Outcome};
 /// The longest reason, in bytes.
 pub const REASON_MAX: usize = 300;
 /// How the outcome begins of an attempt that was stopped because its node or GPU failed.
-pub const NODE_FAILURE: &str = "node failure";
+pub const NODE_FAILURE: &str = crate::cause::Cause::NodeFailure.words();
 
 /// Whether an attempt ended because its node or GPU failed.
 pub fn is_node_failure(outcome: &Outcome) -> bool {

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cause::Cause;
 use crate::extension::RecordPart;
-use crate::record::ASKED_FOR_THAT;
 use crate::{JobRecord, JobState, reserved};
 
 /// The name under which a peer gossips that it has a notifier for jobs.
@@ -33,7 +33,7 @@ impl RecordPart for Notified {
 
 /// The occasion that has yet to be dealt with. An array or a job with groups speaks for its parts.
 pub fn due(record: &JobRecord) -> Option<String> {
-    let is_stuck = record.held.as_ref().is_some_and(|why| !why.ends_with(ASKED_FOR_THAT));
+    let is_stuck = record.held.as_ref().is_some_and(|why| Cause::of_hold(why) != Cause::Held);
     if !(record.state.is_final() || is_stuck) || !reserved::OPTIONS.is_set(&record.spec.env) {
         return None;
     }

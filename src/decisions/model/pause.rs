@@ -3,9 +3,11 @@
 //! A paused attempt runs again only under a lease term that its record names. So whoever may free a stopped attempt may
 //! free a paused one, and a peer or supervisor that knows nothing of pauses merely loses work.
 
+use serde::{Deserialize, Serialize};
 use starling_base::{ContactId, Epoch, Span, WallTime};
 
-use crate::extension::Amendment;
+use crate::cause::{Cause, Remark};
+use crate::extension::{Amendment, RecordPart};
 use crate::files::{CheckpointChange, DropCause};
 use crate::record::{Change, Refused};
 use crate::report::View;
@@ -20,15 +22,27 @@ pub const GRACE_WITHOUT_PAUSE: Span = Span::secs(120);
 /// The longest wait for a paused attempt that could be replaced.
 pub const PATIENCE_MAX: Span = Span::secs(15 * 60);
 /// With this note, a backend asks for [`GRACE_WITHOUT_PAUSE`] on behalf of an attempt that it cannot pause.
-pub const UNAVAILABLE: &str = "it cannot be paused";
+pub const UNAVAILABLE: &str = Remark::Unpausable.words();
 /// How a backend's explanation ends while it keeps an unreachable attempt.
-pub const AWAITS_NODE: &str = ", and the job waits for it or for another machine";
-/// Nobody can tell the two apart.
-const REASON: &str = "paused or lost at ";
+pub const AWAITS_NODE: &str = Remark::AwaitsNode.words();
+
+/// The attempt and the lease term in which it was paused. A rebind to another term voids it, whichever version makes it.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct PausedIn(Option<(Epoch, ContactId, u64)>);
+
+impl RecordPart for PausedIn {
+    const KEY: &'static str = "paused_in";
+}
 
 /// Notes that the job has not set its grace period, and how long it may be paused.
 pub fn set_limit(spec: &mut JobSpec, limit: Span) {
     reserved::PAUSE_LIMIT.set(&mut spec.env, &limit);
+}
+
+/// Whether the job's owner expects a stop signal, on which the job can save without its peer. A pause sends none.
+#[doc(hidden)]
+pub fn needs_signal(spec: &JobSpec) -> bool {
+    spec.warn.is_some() || spec.checkpoint.is_some() && spec.checkpointing().is_none()
 }
 
 /// How long an attempt may stay paused. None means that it is stopped instead.
@@ -50,17 +64,31 @@ pub fn grace_of_nodes(spec: &JobSpec) -> Option<Span> {
 
 /// Whether a job's `reason` says that its attempt has outlived its lease.
 pub fn is_reason(reason: &str) -> bool {
-    reason.starts_with(REASON)
+    Cause::of_reason(reason) == Some(Cause::Paused)
+}
+
+/// Whether the job's attempt has outlived its lease, and is paused or lost. Nobody can tell the two apart.
+pub fn is_paused(record: &JobRecord) -> bool {
+    let Some(placement) = &record.placement else { return false };
+    // Released versions write only the sentence.
+    record.cancel.is_none()
+        && (is_reason(&record.reason)
+            || record.part::<PausedIn>().0 == Some((record.epoch, placement.contact, placement.incarnation)))
 }
 
 impl JobRecord {
+    pub(crate) fn end_pause(&mut self) {
+        self.set_part(&PausedIn(None));
+    }
+
     pub(crate) fn note_pause(&mut self, epoch: Epoch, term: (ContactId, u64)) -> Result<(), Refused> {
         let is_meant = |p: &&Placement| self.epoch == epoch && (p.contact, p.incarnation) == term;
         let placement = self.placement.as_ref().filter(is_meant).filter(|_| self.cancel.is_none());
         let cluster = &placement.ok_or(Refused::Unbound)?.cluster;
-        self.reason = format!(
-            "{REASON}{cluster}, whose lease has run out; it goes on there if {cluster} is back in time, or else restarts where there is room"
-        );
+        self.reason = Cause::Paused.sentence(format_args!(
+            "{cluster}, whose lease has run out; it goes on there if {cluster} is back in time, or else restarts where there is room"
+        ));
+        self.set_part(&PausedIn(Some((epoch, term.0, term.1))));
         Ok(())
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::cause::Cause;
 use super::stop_cause::StopCause;
 use ring::digest;
 use schemars::JsonSchema;
@@ -27,7 +28,7 @@ pub const RECORD_BYTES_MAX: usize = 64 * 1024;
 /// Attempts kept in the record; older ones are counted only.
 pub const ATTEMPTS_KEPT: usize = 16;
 /// A job that could not be started so often in a row, over about half a minute and wherever it fits, is
-/// given up: its program is missing everywhere.
+/// given up, unless the fault is known to be the site's.
 pub const NOT_STARTED_MAX: usize = 8;
 /// A job whose attempts lost their cluster so often in a row, with no checkpoint published in between, may be
 /// what kills them: it is held until somebody releases it.
@@ -574,7 +575,7 @@ pub(super) fn home_set(homes: &[Home]) -> Option<BoundedVec<Home, 5>> {
 }
 
 /// How the reason for a hold ends if a user wanted it. Records store it, so it must not change.
-pub(crate) const ASKED_FOR_THAT: &str = "asked for that";
+pub(crate) const ASKED_FOR_THAT: &str = Cause::Held.words();
 
 impl JobRecord {
     /// A new record: pending, never placed.
@@ -716,7 +717,7 @@ impl JobRecord {
             Change::Started { epoch, at, nodes } => {
                 let placement = self.held(*epoch)?;
                 next.state = JobState::Running;
-                if !crate::pause::is_reason(&self.reason) {
+                if !crate::pause::is_paused(self) {
                     next.reason = format!("runs at {}", placement.cluster);
                 }
                 if let Some(last) = next.attempts.as_mut_slice().last_mut() {
@@ -764,7 +765,8 @@ impl JobRecord {
                     (p.contact, p.incarnation) = *to;
                     (p.series, p.contact_homes) = (*series, homes);
                 }
-                if crate::pause::is_reason(&self.reason) {
+                if crate::pause::is_paused(self) {
+                    next.end_pause();
                     let verb = if self.state == JobState::Running { "runs" } else { "placed" };
                     next.reason = format!("{verb} at {}", placement.cluster);
                 }
@@ -931,6 +933,7 @@ impl JobRecord {
         let is_move = self.moving.is_some() && outcome.stop_cause() == Some(StopCause::Drain);
         let outcome = if is_move { StopCause::Move.outcome() } else { outcome };
         self.placement = None;
+        self.end_pause();
         self.end_extension();
         let cluster = self.cluster_of(epoch).map(PeerName::to_string).unwrap_or_default();
         if let Some(last) = self.attempts.as_mut_slice().iter_mut().rfind(|a| a.epoch == epoch) {
@@ -994,10 +997,9 @@ impl JobRecord {
             }
             Outcome::Lost if self.losses_in_a_row >= LOSSES_MAX => {
                 let n = self.losses_in_a_row;
-                let why =
-                    format!("{n} clusters in a row were lost while they ran it, the last was {cluster}");
-                self.reason = format!("held: {why}; starling job release ID lets it run again");
-                self.held = Some(why);
+                self.hold_for(format!(
+                    "{n} clusters in a row were lost while they ran it, the last was {cluster}"
+                ));
             }
             Outcome::Lost => {
                 // A job that takes its machines down with it must not go round the mesh at full speed.
@@ -1015,15 +1017,17 @@ impl JobRecord {
                     at,
                 );
             }
-            Outcome::Stopped(why)
-                if StopCause::of(&why) == StopCause::DiskFull && self.keeps_meeting_full_disks() =>
-            {
-                self.fail(format!("may be filling the disks itself, because again at {cluster} {why}"), at);
-            }
             Outcome::Stopped(why) => {
                 self.reason =
                     format!("stopped at {cluster} ({why}); runs again from {}", self.goes_on_from());
                 self.limit_stops(cluster, &why);
+            }
+            Outcome::Refused(why) | Outcome::NotStarted(why) if self.has_met_own_fault() => {
+                // Its coordinator knows whether another cluster is left to try.
+                self.reason = format!("{cluster} could not start it: {why}");
+                if self.own_faults().count() >= ATTEMPTS_KEPT {
+                    self.finish(JobState::Failed, self.reason.clone(), at);
+                }
             }
             Outcome::Refused(why) => {
                 // It has no limit, because a quota or a submit limit lifts without anybody touching the job.
@@ -1087,6 +1091,7 @@ impl JobRecord {
         self.state = state;
         self.reason = reason;
         self.placement = None;
+        self.end_pause();
         self.end_extension();
         self.files.job_ended();
         // A clock that is behind would make it look like one that ended long ago, and is forgotten.

@@ -369,21 +369,21 @@ fn early_stops_back_off_and_hold_the_job_unless_it_makes_progress_or_gives_way()
     let stop = |job, secs, why: &str| ended_after(job, secs, Outcome::Stopped(why.into()));
     let mut job = record("run: x");
     for secs in [0, 0, 2, 4, 8, 16, 32, 64, 128] {
-        job = stop(job, 599, "Evicted");
+        job = stop(job, 599, "its guard was killed");
         assert_eq!((job.hold, &job.held), (Span::secs(secs), &None));
     }
-    let held = stop(job.clone(), 1, "Evicted");
-    assert!(held.reason.starts_with("held: 10 attempts in a row") && held.reason.contains("Evicted"));
+    let held = stop(job.clone(), 1, "its guard was killed");
+    assert!(held.reason.starts_with("held: 10 attempts in a row") && held.reason.contains("its guard was killed"));
     assert!(matches!(held.apply(&place(11)), Err(Refused::Held(_))));
     assert_eq!(after(held, &[Change::Release { by: "ann".into() }, place(11)]).state, JobState::Placed);
 
     let checkpoint = Checkpoint { epoch: Epoch(10), uri: "u".into() };
-    let saves = [place(10), Change::Publish { checkpoint }, close(10, Outcome::Stopped("Evicted".into()))];
+    let saves = [place(10), Change::Publish { checkpoint }, close(10, Outcome::Stopped("its guard was killed".into()))];
     for reset in
-        [stop(job.clone(), 600, "Evicted"), stop(job.clone(), 1, "drain"), after(job.clone(), &saves)]
+        [stop(job.clone(), 600, "its guard was killed"), stop(job.clone(), 1, "drain"), after(job.clone(), &saves)]
     {
         assert_eq!((reset.hold, &reset.held), (Span::ZERO, &None));
-        assert_eq!(stop(reset, 1, "Evicted").hold, Span::ZERO);
+        assert_eq!(stop(reset, 1, "its guard was killed").hold, Span::ZERO);
     }
     for _ in 0..20 {
         job = stop(job, 1, "preempted by Slurm");
@@ -392,7 +392,7 @@ fn early_stops_back_off_and_hold_the_job_unless_it_makes_progress_or_gives_way()
 }
 
 #[test]
-fn full_disks_cost_no_retry_at_first_and_then_fail_the_job_whatever_its_progress() {
+fn full_disks_cost_no_retry_at_first_and_then_hold_the_job_whatever_its_progress() {
     let stop = |job| ended_after(job, 3_600, StopCause::DiskFull.outcome());
     let mut job = record("run: x");
     for _ in 0..3 {
@@ -400,7 +400,57 @@ fn full_disks_cost_no_retry_at_first_and_then_fail_the_job_whatever_its_progress
         assert_eq!((job.state, job.failures), (JobState::Pending, 0));
     }
     let job = stop(ended_after(job, 3_600, StopCause::Drain.outcome()));
-    assert_eq!(job.state, JobState::Failed, "{}", job.reason);
+    assert_eq!((job.state, job.failures, job.held.is_some()), (JobState::Pending, 0, true), "{}", job.reason);
+}
+
+#[test]
+fn evictions_neither_fail_nor_hold_a_job() {
+    let mut job = record("run: x");
+    for _ in 0..30 {
+        job = ended_after(job, 1, Outcome::Stopped("its pod was deleted: Eviction API: evicting".into()));
+        assert_eq!((job.state, job.failures, &job.held), (JobState::Pending, 0, &None));
+    }
+}
+
+#[test]
+fn a_missing_program_rules_a_cluster_out_at_once_unless_the_job_has_run_there() {
+    use crate::extension::Amendment::GiveUp;
+    let missing = || Outcome::NotStarted(Cause::ProgramMissing.sentence("`pyhton`"));
+    let unstarted = |epoch| Change::Close {
+        epoch: Epoch(epoch),
+        outcome: missing(),
+        started_at: None,
+        at: WallTime(5),
+        note: None,
+        nodes: None,
+    };
+    let job = after(record("run: x"), &[place(1), unstarted(1)]);
+    assert!(job.rules_out(&job.attempts[0].cluster) && job.hold == Span::ZERO);
+    assert_eq!(job.amend(&GiveUp(Epoch(1), WallTime(9))).map(|job| job.state), Ok(JobState::Failed));
+    let placed = after(job, &[place(2)]);
+    assert!([1, 2].iter().all(|epoch| placed.amend(&GiveUp(Epoch(*epoch), WallTime(9))).is_err()));
+
+    let job = after(ended_after(record("run: x"), 60, StopCause::Drain.outcome()), &[place(2), unstarted(2)]);
+    assert_eq!(job.hopeless_clusters().count(), 0);
+    assert!(job.amend(&GiveUp(Epoch(2), WallTime(9))).is_err());
+}
+
+#[test]
+fn a_pause_outlasts_a_new_reason_and_ends_with_its_lease_term() {
+    use crate::pause::is_paused;
+    let job = after(record("run: x"), &[place(1)]);
+    let placement = job.placement.clone().expect("placed");
+    let term = (placement.contact, placement.incarnation);
+    let mut paused = job.amend(&crate::extension::Amendment::NotePause(Epoch(1), term)).expect("noted");
+    assert_eq!(paused.ext["paused_in"], serde_json::json!([1, term.0, term.1]));
+    let mut by_older = paused.clone();
+    by_older.ext.clear();
+    assert!(is_paused(&by_older));
+    paused.reason = "moves to paris".into();
+    assert!(is_paused(&paused));
+    // An older peer's rebind keeps the part.
+    paused.placement.as_mut().expect("placed").incarnation += 1;
+    assert!(!is_paused(&paused));
 }
 
 /// Nobody honest gets there; a member that lies may send such a record, and must not stop the peer.

@@ -2,6 +2,7 @@
 //!
 //! The copy may be out of date, so every counter jumps far past whatever the lost replicas can have reached.
 
+use crate::cause::Cause;
 use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, CompactSort, Epoch, Home, Span, WallTime};
 
@@ -15,7 +16,7 @@ pub const WIRE_OPERATIONS: u16 = 0x530b;
 /// How far a recovery raises a record's generation, version and epoch.
 pub const JUMP: u32 = 1_000_000;
 /// Why a recovered job is held. Records store and compare this text, so it must not change.
-pub const RECOVERED: &str = "its record was recovered, and it may have run or ended on a lost cluster";
+pub const RECOVERED: &str = Cause::Recovered.words();
 
 /// How many recoveries a record of this generation has been through.
 pub fn recoveries(generation: u32) -> u32 {
@@ -103,7 +104,7 @@ impl JobRecord {
     pub fn takes_survivor(&self, epoch: Epoch) -> bool {
         let is_in_the_way = |attempt: &AttemptSummary| match &attempt.outcome {
             _ if attempt.epoch != epoch => attempt.epoch > epoch && attempt.started_at.is_some(),
-            Some(Outcome::Stopped(why)) => why != RECOVERED,
+            Some(Outcome::Stopped(why)) => Cause::of_stop(why) != Cause::Recovered,
             outcome => *outcome != Some(Outcome::Lost),
         };
         let is_lost = self.lost_is_newest(epoch);
@@ -161,7 +162,7 @@ impl JobRecord {
 
     /// Whether a recovery holds it.
     pub fn held_by_recovery(&self) -> bool {
-        self.held.as_deref() == Some(RECOVERED)
+        self.held.as_deref().map(Cause::of_hold) == Some(Cause::Recovered)
     }
 }
 

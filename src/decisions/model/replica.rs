@@ -18,7 +18,7 @@ pub struct ReplicaOf {
 }
 
 /// These words are in the reason of an attempt that found its fixed port taken. Peers compare them, so they must not change.
-pub const PORT_IN_USE: &str = "is in use on this machine";
+pub const PORT_IN_USE: &str = crate::cause::Cause::PortTaken.words();
 
 /// The port of a replica whose service has fixed it. A service's file cannot set that variable itself.
 pub fn fixed_port(job: &crate::JobSpec) -> Option<u16> {

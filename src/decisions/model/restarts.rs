@@ -2,10 +2,11 @@
 //!
 //! The rules read the attempts that the record already lists, so they need no field of their own.
 
-use super::stop_cause::StopCause;
-use starling_base::{PeerName, Span};
+use starling_base::{Epoch, PeerName, Span, WallTime};
 
-use super::record::{ATTEMPTS_KEPT, AttemptSummary, JobRecord, NOT_STARTED_MAX, Outcome};
+use super::cause::{Cause, Fault};
+use super::record::{ATTEMPTS_KEPT, AttemptSummary, JobRecord, JobState, NOT_STARTED_MAX, Outcome, Refused};
+use super::stop_cause::StopCause;
 
 /// The longest wait between two attempts.
 pub const BACK_OFF_MAX: Span = Span::secs(300);
@@ -13,7 +14,7 @@ pub const BACK_OFF_MAX: Span = Span::secs(300);
 pub const STABLE_AFTER: Span = Span::secs(600);
 /// A job is held after this many early stops in a row.
 pub const STOPS_MAX: usize = 10;
-/// A job runs again after so many full disks without spending a retry. After that, it is more likely their cause.
+/// A job runs again after so many full disks. After that it is held, because it may be their cause.
 const FULL_DISKS_MAX: usize = 3;
 /// A cluster that could not start a job this often is asked again only when no other is left.
 const RULED_OUT_AFTER: usize = 2;
@@ -51,7 +52,45 @@ impl JobRecord {
 
     /// Whether this cluster's failed starts rule it out for the job.
     pub fn rules_out(&self, cluster: &PeerName) -> bool {
-        self.failed_starts().filter(|(at, _)| *at == cluster).count() >= RULED_OUT_AFTER
+        self.hopeless_clusters().any(|at| at == cluster)
+            || self.failed_starts().filter(|(at, _)| *at == cluster).count() >= RULED_OUT_AFTER
+    }
+
+    /// The attempts since the job last ran that could not start through its own fault, newest first.
+    pub(super) fn own_faults(&self) -> impl Iterator<Item = &AttemptSummary> {
+        // A program that has run at a cluster and is now missing there may be on a file system that is away.
+        let has_run_at =
+            |cluster| self.attempts.iter().any(|a| a.cluster == cluster && a.started_at.is_some());
+        self.attempts.iter().rev().take_while(|attempt| attempt.never_ran()).filter(move |attempt| {
+            self.groups.is_none()
+                && attempt.outcome.as_ref().map(Fault::of) == Some(Fault::Job)
+                && !has_run_at(attempt.cluster.clone())
+        })
+    }
+
+    /// Whether the newest attempt is one of those.
+    pub(super) fn has_met_own_fault(&self) -> bool {
+        self.own_faults().next().is_some_and(|attempt| attempt.epoch == self.epoch)
+    }
+
+    /// The clusters where the job cannot start through its own fault. One that has other machines to try gives it back.
+    #[doc(hidden)]
+    pub fn hopeless_clusters(&self) -> impl Iterator<Item = &PeerName> {
+        self.own_faults().filter(|a| matches!(a.outcome, Some(Outcome::NotStarted(_)))).map(|a| &a.cluster)
+    }
+
+    /// Fails a waiting job for the reason for which its newest attempt could not start.
+    pub(crate) fn give_up(&mut self, epoch: Epoch, at: WallTime) -> Result<(), Refused> {
+        let is_waiting = self.state == JobState::Pending && self.epoch == epoch && self.has_met_own_fault();
+        let Some(last) = self.attempts.last() else { return Err(Refused::Stale(epoch)) };
+        match &last.outcome {
+            Some(Outcome::NotStarted(why)) if is_waiting => {
+                let reason = format!("could not be started at {}: {why}", last.cluster);
+                self.finish(JobState::Failed, reason, at);
+                Ok(())
+            }
+            _ => Err(Refused::Stale(epoch)),
+        }
     }
 
     /// Whether the job has failed to start often enough, and last at a cluster that was its last resort.
@@ -88,21 +127,29 @@ impl JobRecord {
 
     /// Backs off after a stop, or holds a job that is stopped again and again.
     pub(super) fn limit_stops(&mut self, cluster: &str, why: &str) {
-        // Giving way to other work backs off, but never holds the job.
-        let counts = |why: &str| !StopCause::of(why).gave_way();
+        if Cause::of_stop(why) == Cause::DiskFull && self.keeps_meeting_full_disks() {
+            return self
+                .hold_for(format!("it may be filling the disks itself, because again at {cluster} {why}"));
+        }
+        // Giving way to other work and a site's fault back off, but never hold the job.
+        let counts = |why: &str| !StopCause::of(why).gave_way() && Cause::of_stop(why).fault() != Fault::Site;
         let stopped = |a: &&AttemptSummary| matches!(&a.outcome, Some(Outcome::Stopped(why)) if counts(why));
         let stops = self.setbacks().filter(stopped).count();
         if stops < STOPS_MAX || !counts(why) {
             return self.delay_restart(Span::ZERO, 0);
         }
-        let why = format!("{stops} attempts in a row were stopped early, the last at {cluster} ({why})");
+        self.hold_for(format!("{stops} attempts in a row were stopped early, the last at {cluster} ({why})"));
+    }
+
+    /// Holds the job until somebody releases it.
+    pub(super) fn hold_for(&mut self, why: String) {
         self.reason = format!("held: {why}; starling job release ID lets it run again");
         self.held = Some(why);
     }
 
     /// Whether the job has met too many full disks. Checkpoints do not reset this count, because a job may save and then
     /// fill the disk.
-    pub(super) fn keeps_meeting_full_disks(&self) -> bool {
+    fn keeps_meeting_full_disks(&self) -> bool {
         let causes = self.attempts.iter().filter_map(|attempt| attempt.outcome.as_ref()?.stop_cause());
         causes.filter(|cause| *cause == StopCause::DiskFull).count() > FULL_DISKS_MAX
     }

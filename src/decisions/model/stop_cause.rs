@@ -1,9 +1,8 @@
-//! Why an attempt was stopped, why a cluster is closed, and the other causes that travel as sentences.
+//! The released, coarser view of why an attempt was stopped, and the causes that concern a cluster or an import.
 //!
-//! Released peers and stored records have only a sentence for each. So the sentence's opening words are the encoding of
-//! its cause, and this is the only place that reads them. They never change; the words after them are free.
+//! Released peers have only a sentence for each, so its words are a format and never change. `cause/` has those of jobs.
 
-use crate::node_health::NODE_FAILURE;
+use crate::cause::Cause;
 use crate::{Outcome, QueueReport};
 
 /// The cause of an [`Outcome::Stopped`].
@@ -34,33 +33,30 @@ pub enum StopCause {
     DiskFull,
 }
 
-/// Each cause's own words come before those of the backends that mean the same.
-const OPENINGS: &[(StopCause, &str)] = &[
-    (StopCause::Drain, "drain"),
-    (StopCause::Move, "moved"),
-    (StopCause::Superseded, "superseded"),
-    (StopCause::Preempted, "preempted"),
-    (StopCause::Reservation, "stopped for reservation"),
-    (StopCause::NodeFailure, NODE_FAILURE),
-    (StopCause::NodeFailure, "its node"),
-    (StopCause::NodeFailure, "the machine was restarted"),
-    (StopCause::LeaseExpired, "lost contact"),
-    (StopCause::Stalled, "no progress within stall_timeout"),
-    (StopCause::SiteLimit, "time limit"),
-    (StopCause::DiskFull, "the disk was full"),
+/// The first row of a released cause gives its words.
+const RELEASED: &[(StopCause, Cause)] = &[
+    (StopCause::Drain, Cause::Drained),
+    (StopCause::Move, Cause::Moved),
+    (StopCause::Superseded, Cause::Superseded),
+    (StopCause::Preempted, Cause::Preempted),
+    (StopCause::Reservation, Cause::Reservation),
+    (StopCause::NodeFailure, Cause::NodeFailure),
+    (StopCause::NodeFailure, Cause::NodeRebooted),
+    (StopCause::LeaseExpired, Cause::LeaseExpired),
+    (StopCause::Stalled, Cause::Stalled),
+    (StopCause::SiteLimit, Cause::SiteLimit),
+    (StopCause::DiskFull, Cause::DiskFull),
 ];
 
 impl StopCause {
     /// The cause that a sentence of any version stands for.
     pub fn of(text: &str) -> Self {
-        let opens = |words: &str| {
-            text.strip_prefix(words).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', ':']))
-        };
-        OPENINGS.iter().find(|(_, words)| opens(words)).map_or(Self::Other, |(cause, _)| *cause)
+        let released = |cause| RELEASED.iter().find(|(_, known)| *known == cause);
+        Cause::all_of_stop(text).find_map(released).map_or(Self::Other, |(cause, _)| *cause)
     }
 
     fn opening(self) -> &'static str {
-        OPENINGS.iter().find(|(cause, _)| *cause == self).map_or("interrupted", |(_, words)| words)
+        RELEASED.iter().find(|(cause, _)| *cause == self).map_or("interrupted", |(_, cause)| cause.words())
     }
 
     /// The sentence for this cause, which goes on with `detail`.

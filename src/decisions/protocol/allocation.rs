@@ -13,7 +13,7 @@ use crate::api::{AttemptKey, StartCommand};
 /// For an allocation that has failed, it means that no other cluster is left.
 pub const PERMIT: &str = "queue-permit";
 /// How a backend's refusal ends if it could run the job, but could not hold it back until an admission.
-pub const NEEDS_ROOM: &str = "is created only when there is room";
+pub const NEEDS_ROOM: &str = starling_model::cause::Cause::NeedsRoom.words();
 /// The node of a share that the cluster's own scheduler is free to choose.
 pub const ANY_NODE: u32 = u32::MAX;
 /// The released `StartCommand` cannot gain a field, so the mark is an entry of its spec's `env`.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, JobId, PeerName};
+use starling_model::cause::{Cause, Fault};
 use starling_model::files_alert::NoRoom;
 use starling_model::report::{Liveness, View};
 use starling_model::{JobRecord, Outcome};
@@ -172,6 +173,10 @@ fn repeated_start_error(record: &JobRecord) -> Option<String> {
         _ => None,
     });
     let (cluster, why) = errors.next()?;
+    // Only its submitter can mend that, so the operator is not called.
+    if Cause::of_start(why).map(Cause::fault) == Some(Fault::Job) {
+        return None;
+    }
     // A job that has lost all of its checkpoints is not tried again.
     (1 + errors.count() >= FAILED_STARTS_MIN || record.files.checkpoints_lost())
         .then(|| format!("{cluster}: {why}"))

@@ -82,6 +82,8 @@ pub struct NodeDisk {
     pub datasets: Option<BTreeSet<String>>,
     /// The jobs that could not start there of late, for lack of a volume.
     pub lacks_volume_of: BTreeSet<JobId>,
+    /// The jobs that could not start there of late, for lack of their program.
+    pub lacks_program_of: BTreeSet<JobId>,
     /// The jobs for whose files it had no room of late.
     pub lacks_room_for: BTreeSet<JobId>,
     /// Its disk.

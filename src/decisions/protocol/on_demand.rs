@@ -34,7 +34,7 @@ pub struct PoolTrouble {
 }
 
 /// Why a cluster is closed between a new list of its machines and the restrictions that follow at once.
-pub const MACHINES_CHANGED: &str = "its machines have changed";
+pub const MACHINES_CHANGED: &str = starling_model::cause::Cause::MachinesChanged.words();
 const PART_NAME: &str = "new machines";
 
 /// What a cluster adds to its answer if it could start machines for the job. The state is `Waits` without a permit,

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 
 use starling_base::{Bytes, Span, lock};
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
 use starling_supervisor::files::{Ended, write_json};
-use starling_supervisor::guard::{BY_SCHEDULER, stopped_by};
+use starling_supervisor::guard::stopped_by;
 
 use super::api::ApiError;
 use super::feed::Mirror;
@@ -135,6 +136,7 @@ impl Keeper {
             live.asked.retain(|_, (uid, _)| *uid != pod.uid);
         }
         if there {
+            live.seen_pods.insert(pod.uid.clone());
             live.pods.insert(pod.uid.clone(), pod.clone());
             if !live.kept.guarded {
                 self.placed(live, &pod);
@@ -222,7 +224,7 @@ impl Keeper {
             return;
         };
         // A guard that was told to end by its kubelet: Kubernetes says why.
-        let outcome = if word.outcome != Outcome::Stopped(BY_SCHEDULER.into()) {
+        let outcome = if !Cause::SchedulerStop.stopped(&word.outcome) {
             word.outcome.clone()
         } else if deleted {
             Outcome::Cancelled
@@ -237,14 +239,19 @@ impl Keeper {
                 why => Outcome::Stopped(why.to_string()),
             })
         };
+        if pod.is_disrupted()
+            && Cause::of_outcome(&outcome).is_some_and(Cause::is_eviction)
+            && let Some(live) = lock(&self.live).get_mut(&key)
+        {
+            live.eviction.get_or_insert(outcome.clone());
+        }
         self.part_ended(key, pod.index, Ended { outcome, ..word });
     }
 
     /// A guard's word is final, unless Kubernetes made it end, or may have: then Kubernetes says why.
     pub(super) fn guard_ended(&self, key: AttemptKey, index: u32, ended: Ended) {
         // Of a SIGKILL that nobody here asked for Kubernetes may know that it was for memory.
-        let to_learn = [Outcome::Stopped(BY_SCHEDULER.into()), Outcome::Signaled(9)];
-        if to_learn.contains(&ended.outcome) {
+        if Cause::SchedulerStop.stopped(&ended.outcome) || ended.outcome == Outcome::Signaled(9) {
             if let Some(live) = lock(&self.live).get_mut(&key) {
                 if live.first_failure.is_none() {
                     live.first_to_fail.get_or_insert(index);
@@ -291,12 +298,17 @@ impl Keeper {
             let all = lock(&self.live);
             let Some(live) = all.get(&key) else { return };
             let Some(any) = live.first_failure.as_ref().or(live.parts.values().next()) else { return };
-            let told = matches!(any.outcome, Outcome::Stopped(_) | Outcome::Signaled(_));
+            // Ranks crash when they lose a member of their gang, and a restarted peer hears the ends in any order.
+            let first = match (&any.outcome, &live.eviction) {
+                (Outcome::Exited(1..) | Outcome::Signaled(_), Some(eviction)) => eviction,
+                (own, _) => own,
+            };
+            let told = matches!(first, Outcome::Stopped(_) | Outcome::Signaled(_));
             let outcome = match live.hold.stop {
                 _ if live.has_succeeded() && !live.is_leader_overruled() => Outcome::Exited(0),
                 // Whoever ended it where no guard stands, or the guard could not say it: it was told to.
                 Some((stop, _)) if told => stopped_by(stop.reason),
-                _ => any.outcome.clone(),
+                _ => first.clone(),
             };
             let started = live.parts.values().filter_map(|e| e.started_at).min();
             let started_at = started.or_else(|| self.dir(key).started().ok().flatten().map(|s| s.at));

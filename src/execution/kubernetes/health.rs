@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use starling_backend::remote::samples;
 use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
+use starling_model::cause::Remark;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
-use starling_supervisor::dataset_stream::ENDED_EARLY;
 use starling_supervisor::status;
 use starling_supervisor::status::GuardStatus;
 
@@ -172,7 +172,7 @@ impl Keeper {
             let mut all = lock(&self.live);
             let live = all.get_mut(&key)?;
             if let Some(text) =
-                status.note.clone().filter(|note| live.note.is_none() || note.starts_with(ENDED_EARLY))
+                status.note.clone().filter(|note| live.note.is_none() || Remark::StreamUnfinished.is_in(note))
             {
                 live.note = Some(text.clone());
                 self.out.say(BackendEvent::Note { key, text });

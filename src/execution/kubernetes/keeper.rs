@@ -79,6 +79,10 @@ pub(super) struct Live {
     /// How parts ended, the first that did not end well first.
     pub parts: BTreeMap<u32, Ended>,
     pub first_failure: Option<Ended>,
+    /// How a rank ended that was evicted, or whose pod vanished unseen.
+    pub eviction: Option<Outcome>,
+    /// The pods that this run of the peer has seen, by identity.
+    pub seen_pods: BTreeSet<String>,
     /// The rank that failed before all others, if its reason had to be waited for.
     pub first_to_fail: Option<u32>,
     /// Pods, by identity.
@@ -818,6 +822,8 @@ impl Live {
             asked: BTreeMap::new(),
             parts: BTreeMap::new(),
             first_failure: None,
+            eviction: None,
+            seen_pods: BTreeSet::new(),
             first_to_fail: None,
             pods: BTreeMap::new(),
             heard: BTreeMap::new(),

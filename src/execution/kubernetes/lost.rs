@@ -240,6 +240,10 @@ impl Keeper {
             // Ranks that lose a member of their gang crash or are fenced, which is no failure of the program.
             first.outcome = Outcome::Stopped(why.clone());
         }
+        // A pod that went while the peer was away may have been evicted. If the gang failed by itself, it will again.
+        if lost.iter().any(|(_, uid, _)| !live.seen_pods.contains(*uid)) {
+            live.eviction.get_or_insert(Outcome::Stopped(why.clone()));
+        }
         drop(all);
         let ended = self.ended_unseen(key, Outcome::Stopped(why));
         for rank in ranks {

@@ -388,9 +388,10 @@ impl Whole<'_> {
             // Running again is the record's to say, under the next epoch.
             "backoffLimit": 0,
             // The condition of the Job then says in words how its pod ended, also when the pod is gone.
+            // The first rule that matches decides, and an evicted pod has an exit code too.
             "podFailurePolicy": { "rules": [
-                { "action": "FailJob", "onExitCodes": { "containerName": MAIN, "operator": "NotIn", "values": [0] } },
                 { "action": "FailJob", "onPodConditions": [{ "type": "DisruptionTarget", "status": "True" }] },
+                { "action": "FailJob", "onExitCodes": { "containerName": MAIN, "operator": "NotIn", "values": [0] } },
             ] },
             "template": template,
         });

@@ -145,6 +145,14 @@ impl PodView {
         killed && self.trouble.is_none() && !self.ended_without_container()
     }
 
+    /// Whether Kubernetes took it off its node. A plain deletion is also how a failed Job ends its other pods.
+    pub(super) fn is_disrupted(&self) -> bool {
+        match &self.trouble {
+            Some(Trouble::Deleted(why)) => !why.is_empty(),
+            trouble => matches!(trouble, Some(Trouble::Evicted(_) | Trouble::Preempted | Trouble::NodeLost)),
+        }
+    }
+
     /// What the guard left as its last word.
     pub fn last_word(&self) -> Option<Ended> {
         serde_json::from_str(self.ended.as_ref()?.message.trim()).ok()

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use starling_base::{Bytes, CompactCollect, Instant, Span, WallTime};
 use starling_model::Outcome;
+use starling_model::cause::{Cause, failed_pull};
 use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_os::clock;
 
@@ -119,6 +120,15 @@ pub(super) fn waits(live: &mut Live, pod: &PodView, there: bool) -> Option<Outco
     }
     match &pod.trouble {
         Some(Trouble::Impossible(why)) => return Some(Outcome::NotStarted(why.clone())),
+        Some(Trouble::PullFails(error)) => {
+            // The kubelet goes on asking a silent registry, until the limit for pulls gives the job back.
+            let image =
+                live.kept.job.pointer("/spec/template/spec/containers/0/image").and_then(|v| v.as_str());
+            let why = image.filter(|image| error.contains(image)).and_then(|image| failed_pull(image, error));
+            if let Some(why) = why.filter(|why| Cause::of_start(why) == Some(Cause::ImageMissing)) {
+                return Some(Outcome::NotStarted(why));
+            }
+        }
         Some(why) if why.is_over_disk_limit() => return Some(Outcome::NotStarted(why.to_string())),
         Some(why @ (Trouble::Evicted(_) | Trouble::Preempted | Trouble::NodeLost)) if pod.over => {
             return Some(Outcome::Refused(why.to_string()));

@@ -10,6 +10,7 @@ use rustix::fs::{Mode, mkfifoat};
 use starling_backend::provisions::Provider;
 use starling_base::{CompactSort, ContactId, Instant, lock};
 use starling_model::Outcome;
+use starling_model::cause::{Cause, Remark};
 use starling_model::config::ExtraConfig;
 use starling_model::staging::Staging;
 use starling_model::topology::Topology;
@@ -18,7 +19,6 @@ use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempt_keys::attempts_to_adopt;
 use starling_supervisor::container::probe::ContainerRuntime;
-use starling_supervisor::dataset_stream::ENDED_EARLY;
 use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop, ended_now};
 use starling_supervisor::isolation::Isolation;
 use starling_supervisor::lease::Lease;
@@ -484,7 +484,7 @@ impl Keeper {
 
     fn say_ended(&self, key: AttemptKey, ended: Ended) {
         let Ended { outcome, started_at, at, .. } = ended;
-        let is_new = |note: &String| note.starts_with(limits::KILLED) || note.starts_with(ENDED_EARLY);
+        let is_new = |note: &String| Cause::of_note(note).is_some() || Remark::StreamUnfinished.is_in(note);
         let unsynced = Workspace::shared(self.config.attempts(), None).unsynced_note(key);
         if let Some(text) = unsynced.or_else(|| self.dir(key).note().filter(is_new)) {
             self.say(BackendEvent::Note { key, text });

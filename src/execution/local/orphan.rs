@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use starling_base::lock;
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_os::{clock, processes};
 use starling_supervisor::cgroup::Cgroup;
 use starling_supervisor::container::removal::Containers;
@@ -24,12 +25,12 @@ const EMPTY_SCANS: u32 = 2;
 /// Scans before the caller is told to come back later.
 const SCANS_MAX: u32 = 200;
 
-const RESTARTED: &str = "the machine was restarted";
-const GUARD_KILLED: &str = "its guard was killed";
+const RESTARTED: &str = Cause::NodeRebooted.words();
+const GUARD_KILLED: &str = Cause::SupervisorKilled.words();
 
 /// Whether an attempt that has started got this outcome here, and not from its guard.
 pub fn is_inferred(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Stopped(why) if why == RESTARTED || why == GUARD_KILLED)
+    Cause::NodeRebooted.stopped(outcome) || Cause::SupervisorKilled.stopped(outcome)
 }
 
 /// The threads that remove containers, by attempt. A runtime that hangs must hold up neither other attempts nor a start.

@@ -31,6 +31,7 @@ use starling_backend::line::{GuardListener, Offers};
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{CompactSort, ContactId, Instant, Span, lock};
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_model::staging::Part;
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -399,7 +400,7 @@ impl Keeper {
                     .insert(key, Live { is_gated: starling_protocol::allocation::is_queued(start), ..live });
                 self.submit(key);
             }
-            Err(why) if why == super::request::ALL_AVOIDED => {
+            Err(why) if Cause::of_start(&why) == Some(Cause::NodesCordoned) => {
                 self.close_unstarted(key, Outcome::Refused(why))
             }
             Ok(None) => {
@@ -723,7 +724,7 @@ impl Keeper {
             Some(false) => return,
             Some(true) if job.state != NativeState::NodeFail => {}
             _ if job.state == NativeState::NodeFail => return self.fence(key, "its node failed"),
-            _ => return self.fence(key, UNSEEN),
+            _ => return self.fence_ended(key),
         }
         let outcome = slurm_outcome(job).unwrap_or_else(|| {
             let last = last_line(&dir);
@@ -738,6 +739,15 @@ impl Keeper {
 
     /// Nobody can say that it has ended: its guard gets no more time, and when what it has is over, it has.
     fn fence(&self, key: AttemptKey, why: &str) {
+        self.await_lease(key, why, false);
+    }
+
+    /// As [`Self::fence`], for a job that Slurm has seen end.
+    fn fence_ended(&self, key: AttemptKey) {
+        self.await_lease(key, UNSEEN, true);
+    }
+
+    fn await_lease(&self, key: AttemptKey, why: &str, has_slurm_seen_end: bool) {
         let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         let now = clock::now();
@@ -756,13 +766,11 @@ impl Keeper {
         }
         drop(all);
         // Unless Slurm has seen the job end, its node may have failed with writes that never reached the shared folder.
-        if why != UNSEEN
-            && let Err(error) = starling_supervisor::synced::doubt(&self.dir(key))
-        {
+        if !has_slurm_seen_end && let Err(error) = starling_supervisor::synced::doubt(&self.dir(key)) {
             // It is tried again at the next look.
             return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record how an attempt ended");
         }
-        if why != UNSEEN {
+        if !has_slurm_seen_end {
             self.mark_logs_incomplete(key);
         }
         let outcome = told.map_or_else(|| Outcome::Stopped(why.to_owned()), guard::stopped_by);

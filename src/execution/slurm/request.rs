@@ -27,7 +27,7 @@ use super::site::Partition;
 const GPU_OPTIONS: [&str; 5] = ["gres", "gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"];
 
 /// Why a job cannot be submitted yet. Slurm would refuse it for good, because it would exclude all of its nodes.
-pub(super) const ALL_AVOIDED: &str = "the nodes that could run it are cordoned";
+pub(super) const ALL_AVOIDED: &str = starling_model::cause::Cause::NodesCordoned.words();
 
 /// How much is asked for. A site may refuse what Starling has added to a job, which is then submitted with less.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,12 +5,13 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, Span, lock};
 use starling_model::JobSpec;
+use starling_model::cause::Cause;
 use starling_os::{clock, private, shared_folder};
 
 use super::SlurmConfig;
@@ -34,6 +35,15 @@ pub struct UnixUser {
 }
 
 impl UnixUser {
+    /// `getent` exits with 2 for an unknown name. Any other failure says nothing about the user.
+    fn of_answer(name: &str, output: &Output, peer: u32) -> Result<Self, String> {
+        if !matches!(output.status.code(), Some(0 | 2)) {
+            let detail = format_args!("for {name} (`getent passwd` ended with {})", output.status);
+            return Err(Cause::DirectoryDown.sentence(detail));
+        }
+        Self::read(name, &String::from_utf8_lossy(&output.stdout), peer)
+    }
+
     /// Reads a line of `getent passwd`, and refuses a user whose jobs would have the rights of root or the peer.
     fn read(name: &str, line: &str, peer: u32) -> Result<Self, String> {
         let fields: Vec<&str> = line.trim_end().split(':').collect();
@@ -69,8 +79,7 @@ impl Users {
         let mut getent = Command::new("timeout");
         getent.args([LOOK_UP_SECONDS, "getent", "passwd", name]).stdin(Stdio::null());
         let output = getent.output().map_err(|e| format!("the Unix user {name} cannot be looked up: {e}"))?;
-        let line = String::from_utf8_lossy(&output.stdout);
-        let user = UnixUser::read(name, &line, rustix::process::geteuid().as_raw())?;
+        let user = UnixUser::of_answer(name, &output, rustix::process::geteuid().as_raw())?;
         lock(&self.0).insert(name.to_owned(), (clock::now(), user.clone()));
         Ok(Some(user))
     }
@@ -119,6 +128,17 @@ pub(super) fn dataset_folders(spec: &JobSpec, config: &SlurmConfig) -> Vec<PathB
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_does_not_answer_is_not_an_unknown_user() {
+        use std::os::unix::process::ExitStatusExt;
+        let cause = |code: i32| {
+            let output =
+                Output { status: ExitStatusExt::from_raw(code << 8), stdout: vec![], stderr: vec![] };
+            Cause::of_start(&UnixUser::of_answer("ada", &output, 900).unwrap_err())
+        };
+        assert_eq!([cause(124), cause(2)], [Some(Cause::DirectoryDown), None]);
+    }
 
     #[test]
     fn no_name_leads_to_root_or_the_peers_own_user() {

@@ -20,7 +20,7 @@ use crate::scripts::Scripts;
 /// Why an attempt was stopped that Slurm has marked for preemption.
 pub const PREEMPTED: &str = "preempted by Slurm";
 /// Why an attempt was stopped that Slurm has put back into its queue.
-pub const REQUEUED: &str = "requeued by Slurm";
+pub const REQUEUED: &str = starling_model::cause::Cause::Requeued.words();
 /// The notice of a preempted job. Slurm cuts it short when the grace time is over.
 pub const PREEMPTION_NOTICE: Span = Span::secs(86_400);
 const RULES_VARIABLE: &str = "STARLING_GUARD_ALLOCATION";

@@ -9,7 +9,7 @@ use starling_model::files::{STREAM_FAILED_SUFFIX, STREAMING_SUFFIX};
 use crate::files::optional;
 
 /// Begins the warning for a job that has outrun a stream.
-pub const ENDED_EARLY: &str = "it ended before the stream of dataset";
+const ENDED_EARLY: &str = starling_model::cause::Remark::StreamUnfinished.words();
 
 /// That warning, if one of the folders in `STARLING_DATA` is not complete.
 pub fn early_end(data: &str) -> Option<String> {

@@ -22,6 +22,7 @@ pub mod dataset_stream;
 pub mod environment;
 pub mod executable;
 pub mod extension;
+mod failed_exec;
 pub mod files;
 pub mod gang_restore;
 pub mod gpus;

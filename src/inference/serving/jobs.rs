@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest;
 use starling_base::{CompactCollect, JobId, PeerName};
+use starling_model::cause::Cause;
 use starling_model::recovery::JUMP;
-use starling_model::replica::PORT_IN_USE;
 use starling_model::report::labels;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::PlacementSpec;
@@ -80,7 +80,7 @@ fn of_record(record: &JobRecord) -> Job {
         _ if record.cancel.is_some() => JobState::Cancelling,
         Recorded::Running => JobState::Running,
         // Its next attempt goes to another machine of the cluster, if there is one.
-        _ if not_started.is_some_and(|why| why.contains(PORT_IN_USE))
+        _ if not_started.and_then(|why| Cause::of_start(why)) == Some(Cause::PortTaken)
             && record.attempts.len() < PORT_TRIES =>
         {
             JobState::Preparing

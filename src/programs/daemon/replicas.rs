@@ -63,7 +63,7 @@ impl Replicas {
             BackendEvent::Unreachable { key, state } if lock(&self.attempts).contains_key(key) => {
                 let why = state.as_ref().map(|state| state.why.as_str());
                 self.ingress.replica_down(*key, why);
-                if why.is_some_and(|why| why.contains(starling_machines::REPORTS_GONE)) {
+                if why.is_some_and(|why| starling_model::cause::Remark::NodeReportsGone.is_in(why)) {
                     // Its service then cancels it, which frees its GPUs without the grace period.
                     drop(self.ingress.drain(*key));
                 }

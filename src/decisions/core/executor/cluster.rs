@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use starling_model::cause::Cause;
 use starling_protocol::api::ClusterState;
-use starling_protocol::on_demand::MACHINES_CHANGED;
 
 use super::*;
 
@@ -22,7 +22,9 @@ impl Executor {
         self.report_dirty = true;
         self.waiting_below = state.waiting;
         if self.closed_below != closed {
-            let lasting = |why: &Option<String>| why.clone().filter(|why| why != MACHINES_CHANGED);
+            let lasting = |why: &Option<String>| {
+                why.clone().filter(|why| Cause::of_start(why) != Some(Cause::MachinesChanged))
+            };
             if !self.rentals.has_pools() || lasting(&self.closed_below) != lasting(&closed) {
                 let text = closed.clone().unwrap_or_else(|| "its scheduler answers again".into());
                 cx.event("cluster.scheduler", None, text);

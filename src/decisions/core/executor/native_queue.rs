@@ -4,6 +4,7 @@
 //! does not cost the job its place. The job's record says when it is no longer needed.
 
 use starling_base::PeerName;
+use starling_model::cause::Cause;
 use starling_model::edit::Edits;
 use starling_model::feature::Feature;
 use starling_model::reserved;
@@ -62,8 +63,7 @@ impl Executor {
         let record = moved.as_ref().unwrap_or(record);
         for key in keys {
             // Its coordinator gives a paused attempt up only once this allocation has started.
-            let is_sought =
-                self.requests.contains_key(&key.job) || starling_model::pause::is_reason(&record.reason);
+            let is_sought = self.requests.contains_key(&key.job) || starling_model::pause::is_paused(record);
             let freed = (is_sought && record.epoch < key.epoch)
                 .then(|| record.as_if_given_up(cx.view, cx.now.wall))
                 .flatten();
@@ -192,7 +192,7 @@ impl Executor {
                     };
                     (allocation.wait.state, allocation.wait.note) = (PartState::Fails, words(why, WORDS_MAX));
                     let is_older = |to| !cx.members().has(to, Feature::LastResort);
-                    allocation.falls_back = why.ends_with(NEEDS_ROOM)
+                    allocation.falls_back = Cause::of_start(why) == Some(Cause::NeedsRoom)
                         || self.requests.get(&key.job).is_some_and(|w| is_older(&w.coordinator));
                     if allocation.was_refused {
                         *self.allocations.refusals.entry(*key).or_default() += 1;

@@ -5,6 +5,7 @@
 use starling_base::Bytes;
 use starling_base::share::WHOLE_SHARE;
 use starling_model::NodeCapacity;
+use starling_model::cause::TOO_FEW_NODES_SUIT;
 use starling_model::spec::limits::LIST_MAX;
 use starling_protocol::disks::NodeDisk;
 use starling_protocol::message::{Claim, Terms};
@@ -12,14 +13,13 @@ use starling_scheduler::books::{Need, excluding, fits_empty};
 
 use super::*;
 
-/// How the refusal begins. It concerns one job, and says nothing against the cluster.
-pub(crate) const TOO_FEW_NODES_SUIT: &str = "too few of its nodes can take this job";
 /// An explanation names this many nodes.
 const NAMED_MAX: usize = 2;
 
 enum Obstacle<'a> {
     Dataset(&'a str),
     Volume,
+    Program,
     WasFull,
     Share { tenant: &'a str, remedy: &'a str },
     Room { needed: u64, room: u64 },
@@ -39,6 +39,9 @@ fn obstacle<'a>(
     if disk.lacks_volume_of.contains(&claim.birth.id()) {
         return Some(Obstacle::Volume);
     }
+    if disk.lacks_program_of.contains(&claim.birth.id()) {
+        return Some(Obstacle::Program);
+    }
     if disk.lacks_room_for.contains(&claim.birth.id()) {
         return Some(Obstacle::WasFull);
     }
@@ -55,6 +58,7 @@ fn describe(unsuitable: &[(&NodeDisk, Obstacle)]) -> String {
     let one = |(NodeDisk { name, .. }, obstacle): &(&NodeDisk, Obstacle)| match obstacle {
         Obstacle::Dataset(dataset) => format!("node {name} lacks the declared dataset {dataset}"),
         Obstacle::Volume => format!("node {name} lacked one of its volumes when it was last tried"),
+        Obstacle::Program => format!("node {name} lacked its program when it was last tried"),
         Obstacle::WasFull => format!("the disk of node {name} was too full for it when it was last tried"),
         Obstacle::Share { tenant, remedy } => {
             format!("tenant {tenant} {WHOLE_SHARE} the disk of node {name} ({remedy})")
@@ -78,6 +82,7 @@ impl Executor {
         let binds_any = |disk: &NodeDisk| {
             !disk.state.crowded.is_empty()
                 || !disk.lacks_volume_of.is_empty()
+                || !disk.lacks_program_of.is_empty()
                 || !disk.lacks_room_for.is_empty()
         };
         let concerns_all = old.iter().chain(&self.node_disks).any(binds_any);

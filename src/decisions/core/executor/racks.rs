@@ -1,5 +1,6 @@
 //! Follows the cluster's racks, and answers for the gangs that must stay within them.
 
+use starling_model::cause::TOO_FEW_NODES_SUIT;
 use starling_model::racks::Racks;
 use starling_protocol::message::{Claim, Terms};
 use starling_scheduler::books::block_of;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::Instant;
+use starling_model::cause::LACKS_NODES;
 use starling_model::gpu_share::GpuShare;
 use starling_model::replica::fixed_port;
 use starling_model::{JobSpec, Resources};
@@ -10,7 +11,7 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::message::{Claim, Terms};
 use starling_scheduler::books::{Admits, Need, NodeShare, fits_empty};
 
-use super::{Attempt, Context, Executor, LACKS_NODES, Phase};
+use super::{Attempt, Context, Executor, Phase};
 
 /// How many nodes a refusal names.
 const NAMED_MAX: usize = 2;

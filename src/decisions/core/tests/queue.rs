@@ -25,6 +25,7 @@ mod arrays;
 mod deferral;
 mod dormant;
 mod exports;
+mod failed_starts;
 mod files;
 mod grants;
 mod groups;
@@ -54,6 +55,8 @@ struct Site {
     queued: BTreeSet<AttemptKey>,
     /// Admitted attempts stay queued too.
     stalls: bool,
+    /// Why no attempt starts here.
+    start_error: Option<String>,
     is_slurm: bool,
     draining: bool,
     /// The most GPUs that ever ran at once.
@@ -147,6 +150,7 @@ impl Mesh {
                 runs: BTreeMap::new(),
                 queued: BTreeSet::new(),
                 stalls: false,
+                start_error: None,
                 is_slurm: false,
                 draining: false,
                 peak: 0,
@@ -243,6 +247,10 @@ impl Mesh {
                 Output::Reply { token, response } => drop(self.replies.insert(token, response)),
                 Output::Data(command) => self.data.push((peer.clone(), command)),
                 Output::Report { queue, contact } => site.told = (Some(queue), contact),
+                Output::Backend(BackendCommand::Start(start)) if site.start_error.is_some() => {
+                    let outcome = Outcome::NotStarted(site.start_error.clone().unwrap_or_default());
+                    events.push(BackendEvent::Ended { key: start.key, outcome, started_at: None, at: wall });
+                }
                 Output::Backend(BackendCommand::Start(start))
                     if site.stalls || starling_protocol::allocation::is_queued(&start) =>
                 {

@@ -2,19 +2,22 @@
 
 use starling_base::{CompactSort, WallTime};
 
-use super::{HALTED, JOB_CANCELLED, PlacedGroup, weight};
+use super::{PlacedGroup, weight};
+use crate::cause::Cause;
 use crate::record::{JobRecord, JobState, Outcome};
-use crate::recovery::RECOVERED;
 
 fn is_lost(group: &PlacedGroup) -> bool {
     group.outcome == Some(Outcome::Lost)
 }
 
+fn was_evicted(group: &PlacedGroup) -> bool {
+    group.outcome.as_ref().and_then(Cause::of_outcome).is_some_and(Cause::is_eviction)
+}
+
 /// Whether it was stopped before any other group's end had reached it. The leader may have exited for that reason.
 fn was_interrupted(group: &PlacedGroup) -> bool {
     match &group.outcome {
-        // A group that was halted before it began has only the last part of that sentence.
-        Some(Outcome::Stopped(why)) => !HALTED.ends_with(why.as_str()) && !why.starts_with(JOB_CANCELLED),
+        Some(Outcome::Stopped(why)) => !matches!(Cause::of_stop(why), Cause::GroupHalted | Cause::Cancelled),
         outcome => *outcome == Some(Outcome::TimedOut),
     }
 }
@@ -106,12 +109,16 @@ impl JobRecord {
         let Some(state) = &self.groups else { return };
         // Whoever lost its peers to a cluster that is gone did not fail by itself.
         let lost = state.placed.iter().position(is_lost);
+        let first = state.first.map(|group| group as usize);
+        let first_outcome = first.and_then(|group| state.placed.get(group)?.outcome.as_ref());
+        // Nor did a group that crashed while another was evicted, whichever end was seen first.
+        let evicted = match first_outcome {
+            Some(Outcome::Exited(_) | Outcome::Signaled(_)) => state.placed.iter().position(was_evicted),
+            _ => None,
+        };
         let interrupted = state.placed.iter().position(was_interrupted);
-        let which = self
-            .finished_leader()
-            .map(|leader| interrupted.unwrap_or(leader))
-            .or(lost)
-            .or(state.first.map(|g| g as usize));
+        let which =
+            self.finished_leader().map(|leader| interrupted.unwrap_or(leader)).or(lost).or(evicted).or(first);
         let decides = which.and_then(|i| Some((i, state.placed.get(i)?)));
         let (outcome, place) = match decides {
             Some((i, placed)) => (
@@ -125,8 +132,8 @@ impl JobRecord {
                 (Outcome::Exited(0), all.join(", "))
             }
         };
-        let given_up = Some(Outcome::Stopped(RECOVERED.into()));
-        let recovered = self.held_by_recovery() || state.placed.iter().any(|p| p.outcome == given_up);
+        let mut outcomes = state.placed.iter().filter_map(|placed| placed.outcome.as_ref());
+        let recovered = self.held_by_recovery() || outcomes.any(|outcome| Cause::Recovered.stopped(outcome));
         if let Some(last) = self.attempts.as_mut_slice().last_mut() {
             (last.ended_at, last.outcome) = (Some(at), Some(outcome.clone()));
         }

@@ -355,6 +355,7 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
             old.amend(&Amendment::Edit(edit)).as_ref() == Ok(new)
         })
         || has_inherited(old, new)
+        || old.amend(&Amendment::GiveUp(old.epoch, at)).as_ref() == Ok(new)
         || (old.moving != new.moving
             && old
                 .amend(&Amendment::QueueSuccessor(old.epoch, new.moving.clone().map(|m| (m.to, m.at))))

@@ -2,18 +2,17 @@
 
 use starling_base::{Span, lock};
 use starling_model::Outcome;
+use starling_model::cause::{Cause, Remark};
 use starling_model::stop_cause::StopCause;
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
 use starling_supervisor::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words};
-use starling_supervisor::dataset_stream::ENDED_EARLY;
 use starling_supervisor::files::{Ended, Stop};
-use starling_supervisor::guard::BY_SCHEDULER;
 use starling_supervisor::workspace::Workspace;
 
 use super::folders::{lives, may_run};
-use super::{CANCEL_AFTER, Keeper, UNSEEN};
+use super::{CANCEL_AFTER, Keeper};
 use crate::driver::{NativeJob, NativeState};
 use crate::parse::PREEMPTION_MARK;
 
@@ -77,7 +76,7 @@ impl Keeper {
         let is_limit =
             |note: &str| *outcome == Outcome::TimedOut && StopCause::of(note) == StopCause::SiteLimit;
         if let Some(text) =
-            self.dir(key).note().filter(|note| is_limit(note) || note.starts_with(ENDED_EARLY))
+            self.dir(key).note().filter(|note| is_limit(note) || Remark::StreamUnfinished.is_in(note))
         {
             self.out.say(BackendEvent::Note { key, text });
         }
@@ -98,8 +97,8 @@ impl Keeper {
         {
             ended.outcome = Outcome::Stopped(PREEMPTED.into());
         }
-        if !matches!(&ended.outcome, Outcome::Stopped(why) if [BY_SCHEDULER, PREEMPTED, REQUEUED].contains(&&**why))
-        {
+        let cause = Cause::of_outcome(&ended.outcome);
+        if !matches!(cause, Some(Cause::SchedulerStop | Cause::Preempted | Cause::Requeued)) {
             return self.close(key, ended);
         }
         let mut all = lock(&self.live);
@@ -127,7 +126,7 @@ impl Keeper {
             Some(id) => self.cancel(key, id),
             None => {}
         }
-        let is_known = ended.outcome != Outcome::Stopped(BY_SCHEDULER.into());
+        let is_known = cause != Some(Cause::SchedulerStop);
         let outcome = match why.filter(|why| !is_known || *why == Outcome::Cancelled) {
             Some(Outcome::TimedOut) => {
                 self.timed_out(key, &ended, seen.as_ref().map_or("", |job| &job.partition))
@@ -186,7 +185,7 @@ impl Keeper {
                     }
                     if lives.is_none() {
                         drop(all);
-                        return self.fence(key, UNSEEN);
+                        return self.fence_ended(key);
                     }
                 }
             }
@@ -237,14 +236,14 @@ pub(super) fn gang_outcome(whole: Ended, nodes: &[Ended]) -> Ended {
     let whole_stopped = matches!(whole.outcome, Outcome::Cancelled | Outcome::TimedOut | Outcome::Stopped(_));
     let told = nodes.iter().find(|e| {
         matches!(&e.outcome, Outcome::Cancelled | Outcome::TimedOut)
-            || matches!(&e.outcome, Outcome::Stopped(why) if why != BY_SCHEDULER)
+            || matches!(&e.outcome, Outcome::Stopped(why) if Cause::of_stop(why) != Cause::SchedulerStop)
     });
     // Slurm may signal the step alone. srun then exits with 1 like its guards, and with more if one was killed.
-    let signalled = nodes.iter().find(|e| e.outcome == Outcome::Stopped(BY_SCHEDULER.into()));
+    let signalled = nodes.iter().find(|e| Cause::SchedulerStop.stopped(&e.outcome));
     let told = told.or(signalled.filter(|_| whole.outcome == Outcome::Exited(1)));
-    // The other ranks fail when one of them is paused or stopped for its lease.
-    let lapsed = nodes.iter().find(|e| e.outcome.stop_cause() == Some(StopCause::LeaseExpired));
-    let outcome = match (whole_stopped, lapsed.or(nodes.iter().filter(by_itself).min_by_key(|e| e.at)), told)
+    // The other ranks fail when one of them is evicted, or paused for its lease.
+    let evicted = nodes.iter().find(|e| Cause::of_outcome(&e.outcome).is_some_and(Cause::is_eviction));
+    let outcome = match (whole_stopped, evicted.or(nodes.iter().filter(by_itself).min_by_key(|e| e.at)), told)
     {
         (true, ..) => whole.outcome.clone(),
         (false, Some(first), _) => first.outcome.clone(),

@@ -8,13 +8,13 @@ use starling_backend::provisions::Provider;
 use starling_base::text::words;
 use starling_base::{CompactSort, lock};
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_os::{clock, nfs, shared_folder};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::attempt_keys::attempts_to_adopt;
 use starling_supervisor::files::{AttemptDir, Ended, Started, read_json, write_json};
 use starling_supervisor::guard;
-use starling_supervisor::guard::BY_SCHEDULER;
 
 use super::cancels::number_in;
 use super::ends::gang_outcome;
@@ -160,7 +160,7 @@ impl Keeper {
             } else if let Some(ended) = recorded_end(&dir)? {
                 let kept = self.kept(key);
                 let native = number_in(&dir);
-                let by_slurm = ended.outcome == Outcome::Stopped(BY_SCHEDULER.into());
+                let by_slurm = Cause::SchedulerStop.stopped(&ended.outcome);
                 let parts = kept.as_ref().map_or(0, |kept| kept.parts);
                 let may_live = self.node_dirs(key, parts).iter().any(may_run);
                 match kept.filter(|_| by_slurm || may_live) {

@@ -40,8 +40,8 @@ struct Done {
 }
 
 impl Guard {
-    /// Sees to it that the image is there. If the pull fails, the job's log says why, and the runtime's `run` fails.
-    /// The error is why the attempt does not begin.
+    /// Sees to it that the image is there. The error is why the attempt does not begin.
+    /// If the pull fails for an unknown cause, the job's log says why, and the runtime's `run` fails.
     pub(super) fn bring(&mut self) -> Result<(), String> {
         let (Some(runtime), Some(image)) = (self.spec.containers.clone(), self.spec.image.clone()) else {
             return Ok(());
@@ -92,6 +92,9 @@ impl Guard {
             part.done = part.total.or(part.done).or(size);
             part.total = part.done;
         } else {
+            if let Some(why) = starling_model::cause::failed_pull(&image, &pulled.said) {
+                return Err(why);
+            }
             if let Some(rank) = self.spec.ranks.first_mut() {
                 environment::add_warning(
                     &mut rank.env,

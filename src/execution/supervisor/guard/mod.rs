@@ -53,6 +53,7 @@ use rustix::process::{Pid, Signal, WaitStatus};
 use rustix::time::{TimerfdClockId, TimerfdFlags, Timespec, timerfd_create};
 use starling_base::text::node_list;
 use starling_base::{Instant, Span, WallTime};
+use starling_model::cause::Cause;
 use starling_model::stop_cause::StopCause;
 use starling_model::{Outcome, reserved};
 pub use starling_os::GuardEntry as Entry;
@@ -84,12 +85,12 @@ use super::limits::{Limits, MemoryAlarm};
 use crate::channel::Transfers;
 
 /// Words of an attempt that was stopped by its own guard. The peer's core and people know it by them.
-pub const LOST_CONTACT: &str = "lost contact";
+pub const LOST_CONTACT: &str = Cause::LeaseExpired.words();
 
 /// The folder of an attempt was looked for in vain this often, over five seconds or more: it does not come back.
 pub(crate) const FOLDER_GONE: u32 = 5;
 /// Words of an attempt that its scheduler told to end (SIGTERM). The peer asks the scheduler why.
-pub const BY_SCHEDULER: &str = "ended by its scheduler";
+pub const BY_SCHEDULER: &str = Cause::SchedulerStop.words();
 /// A program that has not taken over by then (its file system hangs) is given up.
 const EXEC_TIME_MAX: Span = Span::secs(30);
 

@@ -2,6 +2,7 @@
 
 use rustix::process::{Signal, test_kill_process_group};
 use starling_base::{Instant, Span};
+use starling_model::cause::Cause;
 use starling_model::{Outcome, reserved};
 use starling_os::processes;
 use starling_protocol::api::StopReason;
@@ -9,8 +10,7 @@ use starling_spool::Saving;
 
 use super::checkpoints::share;
 use super::recipients::SignalDelivery;
-use super::site_stops::SELF_REQUEUED;
-use super::{BY_SCHEDULER, Guard, Rank, Stopping, logs, rank};
+use super::{Guard, Rank, Stopping, logs, rank};
 use crate::files::{NoticeTo, Stop};
 
 const SAVE_WAIT_MAX: Span = Span::secs(60);
@@ -154,8 +154,8 @@ impl Guard {
         let Some(Pending { since, until, notice }) = self.notice.pending else { return };
         let saving = |since| self.monitor.as_ref().and_then(|monitor| monitor.saving(since));
         // A scheduler may have signalled the programs itself, so this is noted while the signal waits too.
-        self.notice.interrupted = saving(Instant(0)).is_some_and(|saving| saving != Saving::No);
-        if now < until && saving(since).is_none_or(|saving| saving == Saving::Yes) {
+        self.notice.interrupted = matches!(saving(Instant(0)), Some(Saving::Yes | Saving::Stuck));
+        if now < until && saving(since).is_none_or(Saving::is_worth_waiting) {
             return;
         }
         self.notice.pending = None;
@@ -172,8 +172,9 @@ impl Guard {
         if !self.spec.is_launcher() {
             stopping.kill_at = stopping.kill_at.min(now + notice);
         }
-        let foreseen = [Outcome::TimedOut, Outcome::Stopped(BY_SCHEDULER.into())].contains(&stopping.outcome);
-        if self.notice.warned && foreseen || stopping.outcome == Outcome::Stopped(SELF_REQUEUED.into()) {
+        let foreseen =
+            stopping.outcome == Outcome::TimedOut || Cause::SchedulerStop.stopped(&stopping.outcome);
+        if self.notice.warned && foreseen || Cause::SelfRequeued.stopped(&stopping.outcome) {
             // Its time to save is over.
             if self.ranks.iter().all(|rank| rank.status.is_some()) {
                 self.notice.deliveries.iter().for_each(SignalDelivery::terminate);

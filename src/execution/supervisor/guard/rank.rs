@@ -5,6 +5,7 @@
 //! The job's warning command and its shells take the same way. This work would otherwise have to run between fork and
 //! exec, where almost nothing is safe. A close-on-exec pipe tells the guard whether the program could be started.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -28,7 +29,7 @@ use crate::isolation::stable_paths::StablePaths;
 use crate::isolation::volumes::VolumePlan;
 use crate::isolation::{Confinement, short_tmp, view};
 use crate::limits::Limits;
-use crate::{environment, node_cache};
+use crate::{environment, failed_exec, node_cache};
 
 /// Set by the guard alone, for its own second run; the program never sees it.
 pub const RANK_VARIABLE: &str = "STARLING_GUARD_RANK";
@@ -217,8 +218,12 @@ fn try_become(
     if creates_files || is_warning && paths.is_in_container() {
         paths = StablePaths::default();
     }
-    let program = spec.ranks.get(index).and_then(|rank| rank.argv.first());
-    let hidden = program.and_then(|program| confinement.as_ref()?.why_hidden(Path::new(program)));
+    let program = spec.ranks.get(index).and_then(|rank| rank.argv.first()).map_or("", String::as_str);
+    // Only here are the machine's own mounts in view.
+    VolumePlan::check_mounted(&spec.workdir)?;
+    VolumePlan::check_mounted(Path::new(program))?;
+    let places = failed_exec::candidates(program, spec.variable("PATH").map(OsStr::new));
+    let hidden = places.iter().find_map(|place| confinement.as_ref()?.why_hidden(place));
     if let Some(confinement) = confinement {
         let may_mount = spec.ranks.get(index).is_some_and(view::needs_namespace);
         let env = &mut spec.ranks.get_mut(index).ok_or("there is no such rank")?.env;
@@ -236,10 +241,7 @@ fn try_become(
         output_files::create(&spec).map_err(|e| e.to_string())?;
         std::process::exit(0);
     }
-    exec(&spec, index, tell.as_ref(), is_visit).map_err(|error| match hidden {
-        Some(why) => format!("{error}; {why}"),
-        None => error,
-    })
+    exec(&spec, index, tell.as_ref(), is_visit, hidden.as_deref())
 }
 
 /// For work that may take longer than the guard waits for a start.
@@ -254,6 +256,7 @@ fn exec(
     index: usize,
     tell: Option<&OwnedFd>,
     is_visit: bool,
+    hidden: Option<&str>,
 ) -> Result<std::convert::Infallible, String> {
     let rank = spec.ranks.get(index).ok_or("there is no such rank")?;
     let (program, arguments) = rank.argv.split_first().ok_or("the command is empty")?;
@@ -287,5 +290,9 @@ fn exec(
         crate::program::adjust(&mut command, spec.inherit);
     }
     let error = command.exec();
-    Err(format!("{program}: {error}"))
+    // A container's runtime and the helper are the site's programs, not the job's.
+    if rank.container.is_some() || view::is_helper(rank) {
+        return Err(format!("starting {program} failed: {error}"));
+    }
+    Err(failed_exec::explain(&command, &error, hidden))
 }

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use starling_base::{Instant, Span};
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_model::reserved::Environment;
 use starling_model::sbatch::REQUEUE_VARIABLE;
 use starling_model::stop_cause::StopCause;
@@ -23,7 +24,7 @@ use crate::allocation::{
 use crate::files::AttemptDir;
 
 /// Why an attempt was stopped whose script has called the shim of `scontrol requeue`.
-pub(super) const SELF_REQUEUED: &str = "requeued by its script";
+const SELF_REQUEUED: &str = Cause::SelfRequeued.words();
 /// Why an attempt was stopped whose guard got SIGTERM, although no scheduler runs it.
 const SHUT_DOWN: &str = "its supervisor was told to end, as at a shutdown";
 const SHUTDOWN_SIGNALS_WITHIN: Span = Span::millis(100);
@@ -220,7 +221,7 @@ impl Guard {
     /// Once the programs have ended, replaces their exit code if the site has caused their end.
     pub(super) fn find_site_stop(&mut self) {
         let is_open = |outcome: &Outcome| match outcome {
-            Outcome::Stopped(why) => why == BY_SCHEDULER,
+            Outcome::Stopped(why) => Cause::of_stop(why) == Cause::SchedulerStop,
             other => matches!(other, Outcome::Exited(_) | Outcome::Signaled(_) | Outcome::TimedOut),
         };
         if !self.stopping.as_ref().is_none_or(|stopping| is_open(&stopping.outcome)) {

@@ -132,7 +132,8 @@ fn exec(
         command.envs(std::env::var_os("HOME").map(|home| ("STARLING_HOST_HOME", home)));
     }
     crate::program::adjust(&mut command, true);
-    Err(command.exec()).with_context(|| command.get_program().display().to_string())
+    let error = command.exec();
+    anyhow::bail!(crate::failed_exec::explain(&command, &error, None))
 }
 
 fn set_up(plan: &Plan, guard: &mut Option<File>) -> anyhow::Result<View> {

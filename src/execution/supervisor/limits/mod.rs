@@ -26,7 +26,7 @@ use crate::{container, environment};
 /// Holds the [`Limits`] as JSON.
 const PLAN_VARIABLE: &str = "STARLING_GUARD_LIMITS";
 /// How the note of an attempt begins that has exceeded its memory.
-pub const KILLED: &str = "killed for memory";
+pub const KILLED: &str = starling_model::cause::Cause::OutOfMemory.words();
 /// Docker refuses a smaller limit.
 const CONTAINER_MEMORY_MIN: Bytes = Bytes::mib(6);
 

@@ -6,6 +6,7 @@
 mod agenda;
 mod agreement;
 mod arrays;
+mod causes;
 mod class;
 mod cohorts;
 mod copies;
@@ -338,6 +339,11 @@ impl Coordinator {
         {
             let change = Change::MoveOver { intent: intent.clone() };
             cx.propose_in_order(&record.birth, Task::Job(change), Purpose::CheckCopy);
+            return self.drive_at(job, now + REQUEST_EVERY);
+        }
+        if permits::is_hopeless(cx, record) {
+            let give_up = starling_model::extension::Amendment::GiveUp(record.epoch, cx.now.wall);
+            cx.propose_in_order(&record.birth, Task::Amend(give_up), Purpose::CheckCopy);
             return self.drive_at(job, now + REQUEST_EVERY);
         }
         if never {

@@ -112,12 +112,12 @@ impl Coordinator {
         let renews_again = self.lease_age(placement, now) < grace
             && lease.is_some_and(|l| l.contact == placement.contact && l.incarnation > placement.incarnation);
         let lapse = self.jobs.get_mut(&job)?.lapse.as_mut()?;
-        if pause::is_reason(&record.reason) {
-            // A later change, such as a move, may replace the note. It is then made again at once.
+        let note = Amendment::NotePause(record.epoch, (placement.contact, placement.incarnation));
+        if record.is_amended(&note) {
+            // A move replaces the sentence, which is all that older peers read. It is then written again at once.
             lapse.noted_at = None;
         } else if lapse.noted_at.is_none_or(|at| now.since(at) >= READ_EVERY) {
             lapse.noted_at = Some(now);
-            let note = Amendment::NotePause(record.epoch, (placement.contact, placement.incarnation));
             cx.propose_in_order(&record.birth, Task::Amend(note), Purpose::CheckCopy);
         }
         let is_back = member.is_some_and(|member| member.liveness == Liveness::Alive);

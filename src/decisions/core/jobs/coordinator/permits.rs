@@ -4,8 +4,10 @@
 //! only once its own scheduler has started the job's allocation.
 
 use starling_model::JobSpec;
+use starling_model::cause::Cause;
+use starling_model::extension::Amendment;
 use starling_model::staging::{Part, PartState};
-use starling_protocol::allocation::{NEEDS_ROOM, PERMIT};
+use starling_protocol::allocation::PERMIT;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::objects::ObjectMessage;
 use starling_scheduler::placement::{Ask, is_confined_to};
@@ -35,7 +37,9 @@ impl SentRequest {
 
     /// Whether the cluster's own scheduler has refused the job, or ended its allocation.
     pub fn has_failed(&self) -> bool {
-        self.allocation.as_ref().is_some_and(|p| p.state == PartState::Fails && !p.note.ends_with(NEEDS_ROOM))
+        self.allocation.as_ref().is_some_and(|part| {
+            part.state == PartState::Fails && Cause::of_start(&part.note) != Some(Cause::NeedsRoom)
+        })
     }
 
     /// Whether the cluster seems to have room, so that its allocation should start within seconds.
@@ -60,6 +64,16 @@ fn send_permit(cx: &mut Context, cluster: &PeerName, key: AttemptKey) {
         cluster,
         ObjectMessage::Named { name: PERMIT.into(), body: serde_json::json!(key) },
     );
+}
+
+/// Whether the job has shown a fault of its own at every cluster that suits it.
+pub(super) fn is_hopeless(cx: &Context, record: &JobRecord) -> bool {
+    let tried: Vec<&PeerName> = record.hopeless_clusters().collect();
+    !tried.is_empty()
+        && record.moving.is_none()
+        && !cx.view.members.is_empty()
+        && is_confined_to(&record.spec, cx.view, &tried, cx.now.mono)
+        && record.amend(&Amendment::GiveUp(record.epoch, cx.now.wall)).is_ok()
 }
 
 impl Coordinator {

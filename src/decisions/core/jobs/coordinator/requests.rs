@@ -4,6 +4,7 @@
 //! to whichever of them has room (`offers`).
 
 use starling_base::{Epoch, WallTime};
+use starling_model::cause::Cause;
 use starling_model::feature::Feature;
 use starling_model::spec::{JobSpec, Run};
 use starling_model::staging::{Part, PartKind, PartState};
@@ -17,7 +18,6 @@ use starling_scheduler::placement::{Ask, Pick};
 use super::lines::Behind;
 use super::offers::PATIENCE_FOR_BETTER;
 use super::*;
-use crate::executor::{LACKS_NODES, STILL_RECORDING};
 
 /// A cluster that refused a job is not asked for it again for this long.
 const REFUSED_FOR: Span = Span::secs(10);
@@ -45,8 +45,6 @@ const REST_MAX: Span = Span::secs(300);
 const FAILED_FOR_MS: u64 = 30_000;
 /// Expired strikes are dropped once this many clusters have any.
 const STRIKES_KEPT: usize = 4_096;
-/// `STILL_RECORDING`, as peers with wire 0x5309 word it.
-const STILL_RECORDING_RELEASED: &str = "an attempt that ended here is being recorded";
 
 /// A placement request at one cluster.
 #[derive(Debug, Clone)]
@@ -171,11 +169,10 @@ impl Coordinator {
     ///
     /// That happens to a healthy cluster, and to many jobs at once when they are moved off a cordoned node.
     pub fn strike_for_refusal(&mut self, cx: &mut Context, cluster: &PeerName, why: &str) {
-        if ![STILL_RECORDING, STILL_RECORDING_RELEASED].contains(&why)
-            && !why.starts_with(LACKS_NODES)
-            && !why.contains(starling_base::share::WHOLE_SHARE)
-            && !why.starts_with(crate::executor::TOO_FEW_NODES_SUIT)
-        {
+        if !matches!(
+            Cause::of_start(why),
+            Some(Cause::StillRecording | Cause::NodesCordoned | Cause::ShareUsed)
+        ) {
             self.strike(cx, cluster, false);
         }
     }

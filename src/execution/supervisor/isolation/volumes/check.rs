@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 
 use rustix::fs::{Access, access};
 use starling_base::{Instant, Span};
+use starling_model::cause::Cause;
 use starling_os::clock;
 
 use super::{Delivery, User, VolumeMount, VolumePlan};
@@ -60,9 +61,15 @@ impl Look {
 }
 
 impl VolumePlan {
-    /// Whether this reason for a failed start comes from the check.
-    pub fn is_unavailable(why: &str) -> bool {
-        why.starts_with("the volume ") && why.contains(") is not available on ")
+    /// Fails if a path that the job needs is missing because its file system is not mounted.
+    pub(crate) fn check_mounted(path: &Path) -> Result<(), String> {
+        if !path.is_absolute() || path.exists() {
+            return Ok(());
+        }
+        match holder_of(path).and_then(|holder| absent_mount(&holder, path)) {
+            Some(why) => Err(Cause::VolumeMissing.sentence(format_args!("for {}: {why}", path.display()))),
+            None => Ok(()),
+        }
     }
 
     /// Only the job's own volumes, unless a kubelet has checked them.
@@ -120,11 +127,9 @@ impl VolumePlan {
                 Err(error) => return Err(format!("its marker file {marker} cannot be found: {error}")),
             },
             None => {
-                let mounted: Vec<PathBuf> = mounts::file_systems().unwrap_or_default().into_keys().collect();
-                let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
-                let holder = mounted.iter().rfind(|at| root.starts_with(at));
-                if let Some(at) = holder.and_then(|holder| unmounted(&fstab, holder, root)) {
-                    return Err(format!("{} is in /etc/fstab, but is not mounted", at.display()));
+                let holder = holder_of(root);
+                if let Some(why) = holder.as_ref().and_then(|holder| absent_mount(holder, root)) {
+                    return Err(why);
                 }
                 if holder.is_some_and(|at| at.parent().is_none())
                     && fs::read_dir(root).is_ok_and(|mut all| all.next().is_none())
@@ -174,6 +179,16 @@ impl VolumePlan {
             (made, _) => made,
         }
     }
+}
+
+/// Where the file system that now holds this path is mounted.
+fn holder_of(path: &Path) -> Option<PathBuf> {
+    mounts::file_systems().unwrap_or_default().into_keys().rfind(|at| path.starts_with(at))
+}
+
+fn absent_mount(holder: &Path, path: &Path) -> Option<String> {
+    let at = unmounted(&fs::read_to_string("/etc/fstab").ok()?, holder, path)?;
+    Some(format!("{} is in /etc/fstab, but is not mounted", at.display()))
 }
 
 fn describe(name: &str, root: &Path) -> String {

@@ -57,7 +57,7 @@ impl Child {
         let stop = || {
             let why = match &job.cancel {
                 Some(cancel) => format!("{} by {}", starling_model::groups::JOB_CANCELLED, cancel.by),
-                None => "another group of its job has ended".to_owned(),
+                None => starling_model::cause::OTHER_GROUP_ENDED.to_owned(),
             };
             Some(GroupsChange::Halt { epoch, why, at })
         };
