@@ -62,14 +62,25 @@ pub fn scripts_outlast_five_minutes_without_the_peer_as_under_sbatch(ground: &mu
 
 pub fn slurm_cannot_end_a_pause(ground: &mut Ground) {
     let mut site = SharedSite::start(ground, "pauses", SOON, None);
+    let attempts = site.peer.state.join("slurm/attempts");
     absence::a_gang_pauses_and_goes_on(&mut site.peer, &site.folder.join("beats"), |id| {
         let number = site.cluster.native(id).expect("its batch job");
-        for [program, verb] in [["scontrol", "suspend"], ["scontrol", "resume"], ["scancel", "--signal=CONT"]]
-        {
-            let done = site.cluster.run(program, &[verb, &number]);
-            assert!(done.status.success(), "{verb}: {done:?}");
+        let guards = [0, 1].map(|rank| AttemptDir::new(attempts.join(format!("{id}-1/node-{rank}"))));
+        // Slurm's nodes carry out each request in a thread of its own, so a resume could overtake its suspend.
+        for (verb, stopped) in [("suspend", true), ("resume", false)] {
+            site.cluster.text("scontrol", &[verb, &number]);
+            for guard in &guards {
+                until(verb, || if is_stopped(guard) == stopped { Ok(()) } else { Err("not yet".into()) });
+            }
         }
+        site.cluster.text("scancel", &["--signal=CONT", &number]);
     });
+}
+
+fn is_stopped(dir: &AttemptDir) -> bool {
+    let pid = dir.guarded().expect("reads").expect("its supervisor has begun").guard.pid;
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("its supervisor lives");
+    status.contains("State:\tT")
 }
 
 pub fn a_job_outlasts_a_long_suspension_and_frees_its_node_once_it_is_given_up(ground: &mut Ground) {
