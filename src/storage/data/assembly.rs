@@ -18,6 +18,7 @@ use crate::encryption::EncryptedFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::Stamp;
+use crate::holes::has_no_data;
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::reader::{BATCH_CHUNKS, Files, Reader, holds, holds_all, sized, split, unpack};
 use crate::write_behind::WriteBehind;
@@ -162,7 +163,11 @@ impl Assembly {
     /// The bytes that are still to be written.
     pub fn unwritten(&self) -> u64 {
         let chunks = self.manifest.chunks().filter(|index| !self.has(*index));
-        chunks.map(|index| self.manifest.bytes_of(&[index])).sum()
+        let chunks = chunks.map(|index| self.manifest.chunk(index));
+        chunks
+            .filter(|chunk| self.encrypted.is_some() || !chunk.is_hole())
+            .map(|chunk| u64::from(chunk.len))
+            .sum()
     }
 
     /// Verifies and writes a batch, and returns the size of its chunks.
@@ -207,9 +212,14 @@ impl Assembly {
                         self.folder.write(&entry.path, entry.kind.is_executable())?
                     }
                 };
-                file.write_all_at(bytes, chunk.offset)?;
-                if self.durable {
-                    self.behind.wrote(&file, chunk.offset, bytes.len() as u64)?;
+                let end = chunk.offset + bytes.len() as u64;
+                if !chunk.is_hole() || !has_no_data(&file, chunk.offset) {
+                    file.write_all_at(bytes, chunk.offset)?;
+                    if self.durable {
+                        self.behind.wrote(&file, chunk.offset, bytes.len() as u64)?;
+                    }
+                } else if file.metadata()?.len() < end {
+                    file.set_len(end)?;
                 }
                 let is_last =
                     || place as usize + 1 == self.have.len() || manifest.chunk(place + 1).offset == 0;

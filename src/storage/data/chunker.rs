@@ -12,6 +12,8 @@ use std::thread;
 
 use fastcdc::v2020::{Normalization, get_gear_with_seed, select_masks};
 
+use crate::holes::{HOLE_BYTES, HOLE_HASH, has_hole, is_sparse};
+
 /// A BLAKE3 hash of a chunk or of a manifest page.
 pub(crate) type Hash = [u8; 32];
 
@@ -62,7 +64,9 @@ impl Chunker {
 
     /// The same, on several threads if the file is large.
     pub fn cut_file(&mut self, file: &File, size: u64, mut each: impl FnMut(u32, Hash)) -> io::Result<()> {
-        if size < 2 * SEGMENT_BYTES.start {
+        if size >= HOLE_BYTES.into() && is_sparse(file) {
+            return self.cut_sparse(file, size, &mut each);
+        } else if size < 2 * SEGMENT_BYTES.start {
             return self.cut(ReadAt(file, 0), size, each);
         }
         let threads = thread::available_parallelism().map_or(1, |count| count.get() as u64).min(THREADS_MAX);
@@ -72,6 +76,22 @@ impl Chunker {
             (threads, size.div_ceil(threads).clamp(SEGMENT_BYTES.start, SEGMENT_BYTES.end)),
             &mut each,
         )
+    }
+
+    fn cut_sparse(&mut self, file: &File, size: u64, each: &mut dyn FnMut(u32, Hash)) -> io::Result<()> {
+        let mut at = 0;
+        while at < size {
+            if size - at >= HOLE_BYTES.into() && has_hole(file, at) {
+                each(HOLE_BYTES, *HOLE_HASH);
+                at += u64::from(HOLE_BYTES);
+            } else {
+                self.cut_first(&mut ReadAt(file, at), size - at, 1, &mut |len, hash| {
+                    each(len, hash);
+                    at += u64::from(len);
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Where a chunk ends depends only on where it starts. So a thread that starts anywhere soon meets a true cut point,

@@ -21,6 +21,7 @@ mod encryption;
 mod error;
 mod folder;
 mod freshness;
+mod holes;
 mod http;
 mod limits;
 mod manifest;
@@ -36,6 +37,7 @@ mod write_behind;
 
 pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
+pub use holes::{copy_with_holes, data_bytes, is_sparse, next_data};
 pub use http::{
     Body, Download, EXTRA_HEADER, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, fetch_ahead,
     handle, handle_ahead, handle_arriving, handle_manifest, handle_message, handle_small_files, serve,
@@ -56,5 +58,7 @@ pub use store::{
     CacheReservation, Capture, CaptureHistory, Collected, Garbage, HashedFiles, Hold, Stillness, Store,
     StoreConfig, StoredTree, View,
 };
-pub use times::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, order_change_times, set_times};
+pub use times::{
+    TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, order_change_times, redate_upload, set_times,
+};
 pub use write_behind::copy_flushing;

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::Bytes;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::holes::HOLES_MAX;
 
 /// No manifest is larger, whatever the limits. This is room for about two million files.
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 256 << 20;
@@ -11,7 +12,7 @@ pub(crate) const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 /// How large a tree may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// The sum of the file sizes.
+    /// The sum of the file sizes, without large holes.
     pub bytes: u64,
     /// The number of files and symlinks. A tree may have as many folders, and at least 1,000.
     pub files: u64,
@@ -40,6 +41,8 @@ impl Limits {
     pub(crate) fn check(self, size: Size) -> Result<()> {
         let (has, limit) = if size.bytes > self.bytes {
             (Bytes(size.bytes).to_string(), Bytes(self.bytes).to_string())
+        } else if size.holes > HOLES_MAX {
+            (format!("holes of {}", Bytes(size.holes)), Bytes(HOLES_MAX).to_string())
         } else if size.files > self.files {
             (format!("{} files", size.files), self.files.to_string())
         } else if size.folders > self.folders() {
@@ -57,6 +60,8 @@ pub(crate) struct Size {
     pub bytes: u64,
     pub files: u64,
     pub folders: u64,
+    /// They are not part of `bytes`.
+    pub holes: u64,
 }
 
 impl Size {
@@ -65,6 +70,13 @@ impl Size {
             bytes: self.bytes.saturating_add(other.bytes),
             files: self.files + other.files,
             folders: self.folders + other.folders,
+            holes: self.holes.saturating_add(other.holes),
         }
+    }
+
+    /// The same, if so many of its bytes are holes.
+    pub fn with_holes(self, holes: u64) -> Self {
+        let holes = holes.min(self.bytes);
+        Self { bytes: self.bytes - holes, holes, ..self }
     }
 }

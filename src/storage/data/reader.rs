@@ -21,6 +21,7 @@ use crate::encryption::EncryptedFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
 use crate::freshness::Stamp;
+use crate::holes::has_hole;
 use crate::manifest::{Chunk, Entry, Kind, Manifest};
 
 /// A batch has at most this size, unless it is one chunk. So on a slow link, small files do not wait for a large chunk.
@@ -88,19 +89,31 @@ impl Reader {
     pub fn check(&mut self, entry: &Entry, buffer: &mut Vec<u8>) -> Result<()> {
         entry.chunks.clone().try_for_each(|index| {
             let chunk = self.manifest.chunk(index);
-            self.read(&chunk, sized(buffer, &chunk))
+            if self.has_hole(&chunk) { Ok(()) } else { self.read(&chunk, sized(buffer, &chunk)) }
         })
     }
 
+    /// Whether the chunk is a hole on disk as well, which proves it right.
+    pub fn has_hole(&mut self, chunk: &Chunk) -> bool {
+        chunk.is_hole() && self.plain_file(chunk).is_ok_and(|file| has_hole(file, chunk.offset))
+    }
+
     fn read_unverified(&mut self, chunk: &Chunk, buffer: &mut [u8]) -> io::Result<()> {
+        if let Files::Encrypted(file) = &self.files {
+            return file.read(chunk.index, chunk.start, buffer);
+        }
+        self.plain_file(chunk)?.read_exact_at(buffer, chunk.offset)
+    }
+
+    fn plain_file(&mut self, chunk: &Chunk) -> io::Result<&File> {
         let path = self.manifest.path_of(chunk);
         let file = match (self.open.take(), &mut self.files) {
-            (_, Files::Encrypted(file)) => return file.read(chunk.index, chunk.start, buffer),
+            (_, Files::Encrypted(_)) => return Err(io::ErrorKind::Unsupported.into()),
             (Some((entry, file)), _) if entry == chunk.entry => file,
             (_, Files::Folder(folder)) => folder.read(path)?,
             (_, Files::Listed(files)) => open_listed(files.get(path).ok_or(Errno::NOENT)?)?,
         };
-        self.open.insert((chunk.entry, file)).1.read_exact_at(buffer, chunk.offset)
+        Ok(&self.open.insert((chunk.entry, file)).1)
     }
 
     /// Reads a batch from the start of `chunks`, and says how many chunks it holds.
@@ -217,6 +230,9 @@ pub(crate) fn unpack(manifest: &Manifest, batch: Bytes) -> Result<Vec<(u32, Byte
 
 /// Whether an open file holds this chunk.
 pub(crate) fn holds(file: &File, chunk: &Chunk, buffer: &mut Vec<u8>) -> bool {
+    if chunk.is_hole() && has_hole(file, chunk.offset) {
+        return true;
+    }
     let buffer = sized(buffer, chunk);
     file.read_exact_at(buffer, chunk.offset).is_ok() && hash(buffer) == chunk.hash
 }

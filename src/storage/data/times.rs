@@ -12,11 +12,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use rustix::fs::{AtFlags, Stat, Timespec, Timestamps, UTIME_OMIT};
-use starling_base::CompactSort;
+use starling_base::{CompactSort, WallTime};
 
 use crate::error::lock;
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::{NAMES_MAX, changed_at, modified_at};
+use crate::manifest::{Kind, Manifest};
 
 const SECOND: i64 = 1_000_000_000;
 /// The most ticks to wait for, and the same on a file system that counts whole seconds.
@@ -67,6 +68,28 @@ pub fn set_times(root: &Path, mut times: Vec<(i64, PathBuf)>) {
                 break;
             }
         }
+    }
+}
+
+/// Moves the times of checked-out code to just before its job's submission, and keeps their order. They are then the same
+/// in every attempt, and later than what an earlier job has built from other code. Blocks.
+pub fn redate_upload(root: &Path, code: &Manifest, submitted: WallTime) {
+    let mut times = code.times();
+    // Without the order, one time for all would make a stale product look up to date.
+    let Some(mut folder) = times.first().and_then(|_| Folder::open(root).ok()) else { return };
+    let end = i64::try_from(submitted.0 / 1_000).unwrap_or(0).saturating_mul(SECOND);
+    times.compact_sort();
+    let mut later = None;
+    let mut new = end;
+    for (time, _) in times.iter_mut().rev() {
+        // Some file systems keep only whole seconds, so a gap stays as long as that.
+        new -= later.replace(*time).map_or(0, |later: i64| later.saturating_sub(*time).min(SECOND));
+        *time = new;
+    }
+    times.extend(code.entries().filter(|entry| entry.kind == Kind::Folder).map(|entry| (end, entry.path)));
+    for (time, path) in times {
+        // It keeps the time that it had at the submitter.
+        let _ = touch(&mut folder, &path, time);
     }
 }
 

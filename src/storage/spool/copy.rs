@@ -4,11 +4,11 @@ use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use starling_data::SEALED_BYTES_MIN;
+use starling_data::{SEALED_BYTES_MIN, copy_with_holes, data_bytes, is_sparse};
 use starling_os::shared_folder::Pinned;
 use starling_os::{clock, nfs};
 
@@ -213,10 +213,10 @@ fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Uses what an earlier try has copied, unless most of the file is new.
+/// Uses what an earlier try has copied, unless most of the file is new or is holes.
 fn update_copy(source: &File, meta: &Metadata, cache: &Dir, name: &str, is_paused: bool) -> io::Result<()> {
     let is_useful = |old: Metadata| old.len() > meta.len() / 2 && (old.mode() ^ meta.mode()) & 0o100 == 0;
-    match cache.own_file(name).filter(|old| old.metadata().is_ok_and(is_useful)) {
+    match cache.own_file(name).filter(|old| old.metadata().is_ok_and(is_useful) && !is_sparse(source)) {
         Some(old) => patch(source, &old, meta.len()).and_then(|()| nfs::flush(&old)),
         None => dir::remove(&cache.at(name)).and_then(|()| copy_file(source, meta, cache, name, is_paused)),
     }
@@ -229,15 +229,17 @@ pub(crate) fn copy_file(
     name: impl AsRef<Path>,
     is_paused: bool,
 ) -> io::Result<()> {
-    let mut target = to.create(name, if meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
+    let target = to.create(name, if meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
     if rustix::fs::ioctl_ficlone(&target, source).is_err() {
         // The peer's records may be on this disk, so a copy that cannot fit must not fill it.
         let disk = rustix::fs::fstatvfs(&target)?;
-        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < meta.len() {
+        if disk.f_blocks > 0
+            && disk.f_bavail.saturating_mul(disk.f_frsize) < data_bytes(meta.len(), meta.blocks())
+        {
             return Err(rustix::io::Errno::NOSPC.into());
-        } else if is_paused {
-            // The job need not wait for the disk.
-            io::copy(&mut source.take(meta.len()), &mut target)?;
+        } else if is_paused || is_sparse(source) {
+            // A paused job need not wait for the disk.
+            copy_with_holes(source, &target, meta.len())?;
         } else {
             starling_data::copy_flushing(source, &target, meta.len(), |_| {})?;
         }

@@ -6,10 +6,11 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use starling_data::next_data;
 use starling_os::nfs;
 
 use crate::CACHE;
@@ -21,13 +22,30 @@ use crate::survey::{Item, Survey, is_cached, is_settled, version};
 const READINGS_MAX: u32 = 20;
 /// How many files are synced in case a hidden process has mapped them.
 const SYNCED_MAX: usize = 64;
+const BLOCK_BYTES: u64 = 256 << 10;
 
 /// What the files whose versions prove nothing held before the instant: their length and its hash.
 #[derive(Default)]
 pub(crate) struct Before(pub HashMap<PathBuf, (u64, blake3::Hash)>);
 
-pub(crate) fn hash(file: File, length: u64) -> io::Result<blake3::Hash> {
-    Ok(blake3::Hasher::new().update_reader(file.take(length))?.finalize())
+/// Blocks of zeros are left out, so holes need not be read, and a copy may have them elsewhere.
+pub(crate) fn hash(mut file: File, length: u64) -> io::Result<blake3::Hash> {
+    let length = length.min(file.metadata()?.len());
+    let mut hasher = blake3::Hasher::new();
+    let mut block = Vec::new();
+    let mut at = 0;
+    while at < length {
+        block.clear();
+        file.seek(SeekFrom::Start(at))?;
+        (&file).take(BLOCK_BYTES.min(length - at)).read_to_end(&mut block)?;
+        at += BLOCK_BYTES;
+        if block.iter().any(|byte| *byte != 0) {
+            hasher.update(&block).update(&at.to_le_bytes());
+        } else {
+            at = next_data(&file, at).map_or(length, |data| data - data % BLOCK_BYTES);
+        }
+    }
+    Ok(hasher.update(&length.to_le_bytes()).finalize())
 }
 
 /// The mappings of other users cannot be seen. After a sync, a write to one changes the file's version.

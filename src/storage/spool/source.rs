@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use starling_data::Limits;
+use starling_data::{Limits, copy_with_holes};
 
 use crate::dir::{self, Dir, Entry};
 use crate::{FOLDER, SPOOL, STABLE_SPOOL, STABLE_WORKDIR, Spool, names, times};
@@ -185,7 +185,7 @@ fn put_in_place(checkpoint: &Dir, workdir: &Dir, path: &Path) -> io::Result<()> 
             if stored.is_dir() {
                 move_files(&from.sub(name)?, &to.make(name)?)?;
             } else {
-                io::copy(&mut from.read(name)?, &mut to.create(name, stored.mode() & 0o777)?)?;
+                copy_with_holes(&from.read(name)?, &to.create(name, stored.mode() & 0o777)?, u64::MAX)?;
             }
             dir::remove(&from.at(name))
         }
@@ -202,7 +202,11 @@ fn move_files(from: &Dir, to: &Dir) -> io::Result<()> {
         } else if entry.meta.is_symlink() {
             return symlink(fs::read_link(entry.location())?, parent.at(name));
         }
-        io::copy(&mut entry.parent.read(name)?, &mut parent.create(name, entry.meta.mode() & 0o777)?)?;
+        copy_with_holes(
+            &entry.parent.read(name)?,
+            &parent.create(name, entry.meta.mode() & 0o777)?,
+            u64::MAX,
+        )?;
         fs::remove_file(entry.location())
     })
 }

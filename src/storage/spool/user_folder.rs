@@ -67,8 +67,8 @@ fn place(entry: &Entry<'_>, parent: &Dir) -> io::Result<()> {
         if entry.meta.is_symlink() {
             return symlink(fs::read_link(entry.location())?, parent.at(&aside));
         }
-        let mut file = parent.create(&aside, entry.meta.mode() & 0o755)?;
-        io::copy(&mut entry.parent.read(entry.name)?, &mut file)?;
+        let file = parent.create(&aside, entry.meta.mode() & 0o755)?;
+        starling_data::copy_with_holes(&entry.parent.read(entry.name)?, &file, u64::MAX)?;
         file.set_modified(entry.meta.modified()?)?;
         file.sync_all()
     };

@@ -305,7 +305,7 @@ impl Importer {
                 }
                 imported => imported?,
             };
-            let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
+            let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.data_bytes()) };
             let snapshot = Snapshot { sequence, tree, taken };
             Ok((StoredSnapshot { snapshot, hold, assessment, unsaved_outputs }, history))
         });

@@ -9,7 +9,7 @@ use starling_data::{
     Error, ErrorKind, Hold, Kind, Layer, Limits, Scan, SkipReason, Store, path_text, scan_files,
 };
 use starling_model::JobSpec;
-use starling_model::files::{AttemptOutputs, Shortfall, SmallLogs, Tree};
+use starling_model::files::{AttemptOutputs, FilesNote, Shortfall, SmallLogs, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_model::shards::Shards;
 use starling_os::{log_files, log_times, shared_folder};
@@ -108,12 +108,12 @@ impl JobFiles {
         if let Err(error) = stored {
             found.not_stored(&error);
         }
-        if let Some(tree) =
-            found.tree.as_ref().filter(|_| restored.is_some() && spec.checkpointing().is_some())
+        if let (Some(tree), Some(restored)) = (&found.tree, &restored)
+            && spec.checkpointing().is_some()
         {
             // Without it, what an earlier attempt has lost stays lost.
             found.report.written =
-                self.written(workspace, key, tree, spec, earlier).await.unwrap_or_default();
+                self.written(workspace, key, tree, spec, earlier, restored).await.unwrap_or_default();
         }
         self.add_earlier(&mut found, spec, earlier, restored.as_ref()).await;
         let CollectedOutputs { tree, mut report, mut absent, left } = found;
@@ -164,9 +164,7 @@ impl JobFiles {
         selection.with_times = self.trees.keeps_times();
         let folder = selection.folder.display().to_string();
         if selection.is_undecidable() {
-            found.report.note = Some(format!(
-                "it ran in place, so its files are at the cluster that ran it, in the folder {folder}"
-            ));
+            found.report.note = Some(FilesNote::RanInPlace(&folder).sentence());
             return Ok(());
         }
         let _turn = self.outputs.take(&spec.tenant).await;
@@ -401,5 +399,5 @@ async fn import(store: &Store, scan: &Scan, by_links: bool) -> Result<Option<Hol
 
 /// A tree without files counts as none.
 pub(super) fn describe(tree: &Hold) -> Option<Tree> {
-    (tree.files() > 0).then(|| Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.bytes()) })
+    (tree.files() > 0).then(|| Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.data_bytes()) })
 }

@@ -267,7 +267,7 @@ impl dyn RemoteAttempts {
         if hold.files() == 0 {
             return Err(Error::new(ErrorKind::Invalid, "no rank has files in its checkpoint folder"));
         }
-        let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
+        let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.data_bytes()) };
         let at = parts.iter().map(|part| part.taken.at).max().unwrap_or_default();
         let took_ms = parts.iter().map(|part| part.taken.took_ms).max().unwrap_or(0);
         let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed), took_ms };

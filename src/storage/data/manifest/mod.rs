@@ -28,6 +28,7 @@ use starling_base::TreeId;
 use self::pages::{Pager, Pages};
 use crate::chunker::{CHUNK_MAX, Hash, hash};
 use crate::error::{Error, ErrorKind, Result};
+use crate::holes::is_hole;
 use crate::limits::{MANIFEST_BYTES_MAX, Size};
 
 const VERSION: u8 = 1;
@@ -52,6 +53,8 @@ pub struct Manifest {
     chunks: Vec<ChunkAt>,
     pages: Pages,
     size: Size,
+    /// How many of its bytes are holes.
+    holes: u64,
     /// One for each entry, or none at all.
     times: Vec<i64>,
 }
@@ -155,11 +158,17 @@ pub(crate) struct Chunk {
     pub start: u64,
 }
 
+impl Chunk {
+    pub fn is_hole(&self) -> bool {
+        is_hole(self.len, &self.hash)
+    }
+}
+
 impl Kind {
     pub(crate) fn size(&self) -> Size {
         match self {
             Self::Folder => Size { folders: 1, ..Size::default() },
-            Self::File { size, .. } => Size { files: 1, bytes: *size, folders: 0 },
+            Self::File { size, .. } => Size { files: 1, bytes: *size, ..Size::default() },
             Self::Symlink { .. } => Size { files: 1, ..Size::default() },
         }
     }
@@ -202,6 +211,12 @@ impl Manifest {
             .is_some_and(|own| own.kind == entry.kind && self.content(&own).eq(other.content(entry)))
     }
 
+    /// A hash that is the same for files with the same bytes, in any tree.
+    #[doc(hidden)]
+    pub fn content_hash(&self, entry: &Entry) -> [u8; 32] {
+        hash(&Vec::from_iter(self.content(entry).flat_map(|(_, chunk)| chunk)))
+    }
+
     /// The number of files and symlinks.
     pub fn files(&self) -> u64 {
         self.size.files
@@ -241,7 +256,7 @@ impl Manifest {
     }
 
     pub(crate) fn size(&self) -> Size {
-        self.size
+        self.size.with_holes(self.holes)
     }
 
     pub(crate) fn pages(&self) -> &Pages {
@@ -329,6 +344,7 @@ impl Manifest {
         let (entry_count, chunk_count) = count_records(&records)?;
         let mut entries = Vec::<EntryAt>::with_capacity(entry_count);
         let (mut chunks, mut size) = (Vec::with_capacity(chunk_count), Size::default());
+        let mut holes = 0;
         let mut pager = Pager::new(records.clone());
         let (mut rest, mut previous) = (&records[..], None);
         while let Ok(tag) = rest.try_get_u8() {
@@ -345,6 +361,9 @@ impl Manifest {
                 let entry = entries.len() as u32 - 1;
                 chunks.push(ChunkAt { position: position as u32, entry, start: size.bytes });
                 size.bytes += u64::from(len);
+                if is_hole(len, &hash) {
+                    holes += u64::from(len);
+                }
                 continue;
             }
             let path = read_name(&mut rest)?;
@@ -360,7 +379,8 @@ impl Manifest {
             entries.push(EntryAt { position: position as u32, first_chunk: chunks.len() as u32 });
             previous = Some((path, tag));
         }
-        Ok(Self { pages: pager.finish(), records, entries, chunks, size, times: Vec::new() }.read_times())
+        Ok(Self { pages: pager.finish(), records, entries, chunks, size, holes, times: Vec::new() }
+            .read_times())
     }
 }
 

@@ -23,7 +23,7 @@ fn checksum(before: &[u8], after: &[u8]) -> i64 {
 }
 
 impl Manifest {
-    /// When an entry was last modified, in nanoseconds since 1970. Only the trees of outputs say so.
+    /// When an entry was last modified, in nanoseconds since 1970. Only outputs and uploaded code say so.
     pub fn modified(&self, path: &Path) -> Option<i64> {
         self.times.first()?;
         self.times.get(self.position_of(path)?).copied().filter(|time| *time != UNKNOWN)

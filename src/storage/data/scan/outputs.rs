@@ -15,6 +15,7 @@ use super::{Hashed, Hasher, Origin, Scan, SkipReason, open_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
 use crate::freshness::{changed_at, modified_at};
+use crate::holes::{HOLE_BYTES, holes_of, is_hole};
 use crate::limits::{Limits, Size};
 use crate::manifest::{Kind, Manifest, check_path};
 use crate::progress::Progress;
@@ -92,9 +93,15 @@ pub fn scan_permitted_outputs(
     let mut outside = Size::default();
     for (path, kind) in walk.found {
         let old = base.and_then(|base| Some((base, base.entry(&path).filter(|old| old.kind == kind)?)));
-        let grown = if lies_in(exempt, &path) { outside } else { outside.plus(kind.size()) };
+        let mut size = kind.size();
+        if size.bytes >= HOLE_BYTES.into()
+            && let Ok(Some(stat)) = walk.root.stat(&path)
+        {
+            size = size.with_holes(holes_of(&stat));
+        }
+        let grown = if lies_in(exempt, &path) { outside } else { outside.plus(size) };
         let fits = lower.check(grown).is_ok();
-        if old.is_none() && (!fits || kept.size_with(&path, &kind).is_none()) {
+        if old.is_none() && (!fits || kept.size_with(&path, size).is_none()) {
             kept.report.add(&path, SkipReason::OverLimit);
             continue;
         }
@@ -206,7 +213,7 @@ pub fn scan_files(files: &[(PathBuf, PathBuf)], limits: Limits) -> Result<Scan> 
             return Err(Error::invalid(format!("{name:?} is named twice")));
         }
         let size = path.symlink_metadata().map_or(0, |meta| meta.len());
-        if kept.size_with(name, &Kind::File { size, executable: false }).is_none() {
+        if kept.size_with(name, Kind::File { size, executable: false }.size()).is_none() {
             kept.report.add(name, SkipReason::OverLimit);
         } else {
             kept.add(name.clone(), open_listed(path).and_then(|file| hasher.file(file)));
@@ -230,9 +237,9 @@ impl Kept {
     }
 
     /// The size with one more entry and its folders, if that is within the limits.
-    fn size_with(&self, path: &Path, kind: &Kind) -> Option<Size> {
+    fn size_with(&self, path: &Path, entry: Size) -> Option<Size> {
         let parents = Size { folders: self.new_parents(path).len() as u64, ..Size::default() };
-        Some(self.size.plus(parents).plus(kind.size())).filter(|size| self.limits.check(*size).is_ok())
+        Some(self.size.plus(parents).plus(entry)).filter(|size| self.limits.check(*size).is_ok())
     }
 
     fn add(&mut self, path: PathBuf, hashed: io::Result<Option<Hashed>>) {
@@ -241,7 +248,8 @@ impl Kept {
             Ok(None) => return self.report.add(&path, SkipReason::Changing),
             Err(error) => return self.report.add(&path, reason(&error)),
         };
-        let Some(size) = self.size_with(&path, &hashed.0) else {
+        let holes = hashed.1.iter().filter(|(len, hash)| is_hole(*len, hash)).map(|(len, _)| u64::from(*len));
+        let Some(size) = self.size_with(&path, hashed.0.size().with_holes(holes.sum())) else {
             return self.report.add(&path, SkipReason::OverLimit);
         };
         self.size = size;

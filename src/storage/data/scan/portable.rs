@@ -1,11 +1,12 @@
-//! Makes scanned outputs mean the same in any other folder: links stay inside, and times travel along.
+//! Makes scanned files mean the same in any other folder: links stay inside, and times travel along.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Scan, open_root};
+use super::{Origin, Scan, open_root};
 use crate::error::Result;
+use crate::folder::file_type;
 use crate::freshness::modified_at;
 use crate::manifest::{Kind, Manifest};
 
@@ -34,6 +35,26 @@ impl Scan {
         let mut time_of =
             |path: &Path| modified_at(&with_times.then(|| root.stat(path))?.ok()??).try_into().ok();
         Ok(Self { manifest: Arc::new(Manifest::with_times(&entries, &mut time_of)?), ..self })
+    }
+
+    /// For an upload: its files and links take their modification times along. Blocks.
+    pub fn with_file_times(self) -> Result<Self> {
+        let mut entries = BTreeMap::new();
+        for entry in self.manifest.entries() {
+            let chunks = self.manifest.content(&entry).collect();
+            entries.insert(entry.path, (entry.kind, chunks));
+        }
+        let mut time_of = |path: &Path| {
+            let source = match &self.origin {
+                Origin::Folder(root) | Origin::Whole(root, _) => root.join(path),
+                Origin::Listed(sources) => sources.get(path)?.clone(),
+            };
+            let stat = rustix::fs::lstat(source).ok()?;
+            // A folder's time also changes with files that are not uploaded.
+            if file_type(&stat).is_dir() { None } else { modified_at(&stat).try_into().ok() }
+        };
+        let manifest = Arc::new(Manifest::with_times(&entries, &mut time_of)?);
+        Ok(Self { manifest, ..self })
     }
 }
 

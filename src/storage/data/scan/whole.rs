@@ -18,6 +18,7 @@ use crate::chunker::Hash;
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::{NAMES_MAX, Stamp, changed_at};
+use crate::holes::holes_of;
 use crate::limits::{Limits, MANIFEST_BYTES_MAX, Size};
 use crate::manifest::{Kind, PATH_BYTES_MAX, check_length, write_entry};
 use crate::progress::Progress;
@@ -33,7 +34,7 @@ pub fn scan_folder(folder: &Path, limits: Limits, progress: impl Fn(Progress)) -
     scan_folder_with(folder, limits, progress, |_, _, _, _| None)
 }
 
-/// As [`scan_folder`], but `hash` may supply an entry's chunks. Its last argument is the size of all files.
+/// As [`scan_folder`], but `hash` may supply an entry's chunks. Its last argument is the size of all data.
 pub(crate) fn scan_folder_with(
     folder: &Path,
     limits: Limits,
@@ -50,14 +51,15 @@ pub(crate) fn scan_folder_with(
     let (mut size, mut record_bytes) = (Size::default(), 0);
     walk(&mut root, |_, path, kind, stat| {
         newest = newest.max(changed_at(stat));
-        size = size.plus(kind.size());
-        record_bytes += path.as_os_str().len() as u64 + 40 + kind.size().bytes / 16_384;
+        size = size.plus(kind.size().with_holes(holes_of(stat)));
+        record_bytes +=
+            path.as_os_str().len() as u64 + 40 + kind.size().with_holes(holes_of(stat)).bytes / 16_384;
         Ok(())
     })?;
     limits.check(size)?;
     // After this pause, any change to a file that has been hashed gets a later time than `newest`.
     std::thread::sleep(CLOCK_TICK);
-    let mut hasher = Hasher::new(size.bytes, &progress);
+    let mut hasher = Hasher::new(size.bytes + size.holes, &progress);
     let mut records = Vec::with_capacity(record_bytes.min(MANIFEST_BYTES_MAX) as usize);
     let report = walk(&mut root, |root, path, kind, _| {
         let hashed = match hash(root, path, &kind, size.bytes) {

@@ -22,6 +22,7 @@ use crate::assembly::{REFLINK_BYTES_MIN, reflink, take_over};
 use crate::chunker::{Chunker, Hash};
 use crate::error::{Result, blocking};
 use crate::folder::{Folder, remove_all};
+use crate::holes::is_sparse;
 use crate::limits::Limits;
 use crate::manifest::{Kind, Manifest};
 use crate::reader::holds;
@@ -202,6 +203,9 @@ impl Capture {
         if reflink(source, &target).is_ok() {
             target.set_len(size).ok()?;
             return self.hash(&file, kind);
+        }
+        if is_sparse(source) {
+            return None;
         }
         let claim = self.has_room?.then(|| self.store.claim_space(size))?.ok()?;
         let (copied, steps) = mpsc::sync_channel(STEPS_AHEAD);

@@ -62,6 +62,11 @@ impl Hold {
         self.bytes
     }
 
+    /// The same without the holes of sparse files, as far as those are known.
+    pub fn data_bytes(&self) -> u64 {
+        self.bytes - self.with_slot(|slot| slot.holes).unwrap_or(0)
+    }
+
     /// What the tree holds.
     pub async fn manifest(&self) -> Result<Arc<Manifest>> {
         let hold = self.clone();

@@ -66,6 +66,9 @@ impl Store {
             state.pinned.contains(&tree) || state.reserved.get(&tree).and_then(Weak::upgrade).is_some();
         let pins_awaited = u32::from(!cached);
         let mut slot = Slot { sample, pins_awaited, ..Slot::new((manifest.files(), manifest.bytes()), form) };
+        if matches!(slot.form, Form::Plain) {
+            slot.holes = manifest.size().holes;
+        }
         // Holds on a damaged copy carry over to the repaired one.
         if let Some(Slot { holds, views, viewed, generation, .. }) = state.trees.remove(&tree) {
             slot = Slot { holds, views, viewed, generation: generation + 1, ..slot };

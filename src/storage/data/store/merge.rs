@@ -69,13 +69,13 @@ impl Layer {
         !entry.path.ancestors().any(|path| self.except.contains(path))
     }
 
-    /// The first of its paths at which `above` has something else. Blocks.
-    pub fn first_hidden_by(&self, above: &Hold) -> Result<Option<PathBuf>> {
+    /// Its entries at whose paths `above` has something else. Blocks.
+    pub fn hidden_by(&self, above: &Hold) -> Result<Vec<Entry>> {
         let (own, above) = (self.tree.load_manifest()?, above.load_manifest()?);
         let differs = |entry: &Entry| {
             above.entry(&entry.path).is_some_and(|other| content(&above, &other) != content(&own, entry))
         };
-        Ok(own.entries().find(|entry| self.has(entry) && differs(entry)).map(|entry| entry.path))
+        Ok(own.entries().filter(|entry| self.has(entry) && differs(entry)).collect())
     }
 }
 

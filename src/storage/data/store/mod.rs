@@ -169,6 +169,8 @@ enum Form {
 struct Slot {
     files: u64,
     bytes: u64,
+    /// The bytes that take no room. They are known only for a tree that this process has stored.
+    holes: u64,
     used: SystemTime,
     /// The time of use on disk, which is the modification time of the tree's folder.
     saved: SystemTime,
@@ -383,6 +385,7 @@ impl Slot {
         Self {
             files,
             bytes,
+            holes: 0,
             used,
             saved,
             holds,

@@ -225,9 +225,19 @@ impl Receiver {
         })
     }
 
+    /// An encrypted store writes holes out.
+    fn check_limits(&self, manifest: &Manifest) -> Result<()> {
+        let mut size = manifest.size();
+        if self.store.0.key.is_some() {
+            size.bytes = manifest.bytes();
+        }
+        self.limits.check(size)
+    }
+
     fn step(&self, stage: &mut Stage, pages: Vec<Bytes>) -> Result<Need> {
         if let Some(hold) = self.store.hold_own(self.tree) {
-            self.limits.check(Size { bytes: hold.bytes(), files: hold.files(), folders: 0 })?;
+            let size = Size { bytes: hold.bytes(), files: hold.files(), ..Size::default() };
+            self.limits.check(size).or_else(|_| self.check_limits(&*hold.load_manifest()?))?;
             // The sender may be about to have it pinned.
             hold.with_slot(|slot| slot.pins_awaited = slot.pins_awaited.saturating_add(1));
             *stage = Stage::Idle;
@@ -249,7 +259,7 @@ impl Receiver {
                     *stage = self.fill(self.resume(&Arc::new(manifest))?, Vec::new())?;
                 }
                 Stage::Chunks(assembly, _) => {
-                    self.limits.check(assembly.manifest.size())?;
+                    self.check_limits(&assembly.manifest)?;
                     let missing = assembly.missing();
                     if !missing.is_empty() {
                         return Ok(Need::Chunks(assembly.manifest.clone(), missing));

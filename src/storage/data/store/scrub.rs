@@ -30,9 +30,13 @@ impl Hold {
     /// Like [`Self::verify`]. It awaits `after` with the size of each batch, which can pace it or show progress.
     pub async fn verify_with<F: Future<Output = ()>>(&self, mut after: impl FnMut(u64) -> F) -> Result<()> {
         lock(&self.store.0.manifests).forget(self.id());
-        let reader = self.reader().await?;
-        let all = reader.manifest.chunks().collect();
-        let mut batches = reader.stream(all);
+        let mut reader = self.reader().await?;
+        let mut batches = blocking(move || {
+            let manifest = reader.manifest.clone();
+            let data = manifest.chunks().filter(|index| !reader.has_hole(&manifest.chunk(*index))).collect();
+            Ok(reader.stream(data))
+        })
+        .await?;
         while let Some(batch) = batches.try_next().await? {
             after(batch.bytes.len() as u64).await;
         }

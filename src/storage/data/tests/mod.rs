@@ -4,6 +4,7 @@ mod ahead;
 mod capture;
 mod encryption;
 mod holders;
+mod holes;
 mod in_place;
 mod manifest;
 mod outputs;

@@ -103,3 +103,20 @@ fn an_absolute_link_to_another_output_becomes_relative() {
     }
     assert_eq!(files(&portable(folder.path(), "latest/model")), ["latest", "out/9/model"]);
 }
+
+#[tokio::test]
+async fn uploaded_files_keep_their_order_and_end_at_the_submission() {
+    let (source, _) = outputs(&[("z-product", 1_000), ("twin", 5_000), ("d/source", 5_000), ("a", 9_000)]);
+    let (disk, untimed) = (Disk::new(), scan(source.path()));
+    let timed = untimed.clone().with_file_times().expect("has times");
+    let mut found = Vec::new();
+    for scan in [timed, untimed] {
+        let target = temporary();
+        disk.store.import(&scan).await.expect("imports").checkout(target.path()).await.expect("checks out");
+        redate_upload(target.path(), scan.manifest(), starling_base::WallTime(70_000_500));
+        let modified = |name| target.path().join(name).metadata().expect("is there").mtime();
+        found.push(["z-product", "twin", "d/source", "a", "d"].map(modified));
+    }
+    assert_eq!(found[0], [69_998, 69_999, 69_999, 70_000, 70_000]);
+    assert!(found[1].iter().all(|time| *time > 70_000), "an older client's files stay new");
+}
