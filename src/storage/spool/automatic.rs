@@ -7,7 +7,7 @@ use starling_base::{Instant, Span};
 use starling_os::clock;
 
 use crate::capture::{Capturer, PAUSE_MAX, Pauser, Seen};
-use crate::rhythm::Rhythm;
+use crate::rhythm::{BUSY_PERIODS, Rhythm};
 use crate::survey::Survey;
 use crate::torn::GAP_MAX;
 use crate::votes::{AFTER_ERROR, Tally, Vote, Voter};
@@ -17,8 +17,11 @@ use crate::{BYPASSED, SPOOL, Spool, commits, dir, settings};
 /// Why a snapshot is overdue, or null.
 const OVERDUE: &str = "overdue";
 const CAUSE_BYTES_MAX: usize = 300;
-const QUIET_MIN: Span = Span::millis(250);
-const QUIET_MAX: Span = Span::secs(5);
+/// Bounds on the time between two looks at a folder that stands still.
+const POLL_MIN: Span = Span::millis(250);
+const POLL_MAX: Span = Span::secs(5);
+/// A save that may go on holds a snapshot back for at most so many intervals.
+const INTERVALS_IN_DOUBT: u64 = 10;
 /// A snapshot is overdue once it is late by its interval, kept within these bounds.
 const LATE_MIN: Span = Span::secs(5);
 const LATE_MAX: Span = Span::secs(300);
@@ -42,12 +45,21 @@ pub struct Schedule {
 }
 
 impl Schedule {
+    fn poll(self) -> Span {
+        self.every.scale(1, 4).clamp(POLL_MIN, POLL_MAX)
+    }
+
+    /// For how long a snapshot is provisional at least, unless the job's saves never stand still for so long.
     fn quiet(self) -> Span {
-        self.every.scale(1, 4).clamp(QUIET_MIN, QUIET_MAX)
+        self.every.clamp(POLL_MIN, GAP_MAX)
+    }
+
+    fn rhythm(self) -> Rhythm {
+        Rhythm::new(self.quiet(), self.quiet().scale(INTERVALS_IN_DOUBT, 1).min(GAP_MAX))
     }
 
     fn late(self) -> Span {
-        self.every.clamp(LATE_MIN, LATE_MAX)
+        self.every.clamp(LATE_MIN, LATE_MAX).max(self.quiet().scale(2 * BUSY_PERIODS, 1))
     }
 }
 
@@ -73,6 +85,10 @@ pub struct Watcher {
     schedule: Schedule,
     rhythm: Rhythm,
     started: Instant,
+    /// Until then it only follows the rhythm.
+    not_before: Instant,
+    /// The saves as they are now have a provisional copy.
+    is_copied: bool,
     /// Since when a snapshot is wanted, and how often copying it has failed.
     due_since: Option<Instant>,
     failures: u32,
@@ -97,12 +113,13 @@ impl Watcher {
         let voter = Voter { node, nodes, lockstep, last: Tally::default() };
         let writers = Writers::new(since, true, schedule.every.min(GAP_MAX));
         let capturer = Capturer { spool, voter, writers, pauser, paused_since: None, paused: Span::ZERO };
-        let rhythm = Rhythm::new(schedule.quiet());
         Self {
             capturer,
             schedule,
-            rhythm,
+            rhythm: schedule.rhythm(),
             started: clock::now(),
+            not_before: Instant(0),
+            is_copied: false,
             due_since: None,
             failures: 0,
             usual_pause: None,
@@ -113,27 +130,29 @@ impl Watcher {
     /// Takes snapshots until the job commits its own, or the process is killed. `ran` is the job's run time so far,
     /// by which a restarted watcher keeps the schedule.
     pub fn run(mut self, ran: Span) {
-        let (every, quiet) = (self.schedule.every, self.schedule.quiet());
-        let first = every - Span(ran.0 % every.0.max(1));
+        let every = self.schedule.every;
+        let poll = self.schedule.poll();
+        let first = self.plan(clock::now(), every - Span(ran.0 % every.0.max(1)));
         let (mut wait, mut lengthened) = (Some(first), None::<(String, bool)>);
         while let Some(sleep) = wait {
             std::thread::sleep(sleep.to_std());
             let now = clock::now();
             let looked = self.look(now);
-            // A large folder is looked at less often.
-            let soon = quiet.scale(1, 20).max(clock::now().since(now).scale(4, 1));
-            let soon = soon.min(if self.failures > TRIES_BEFORE_PAUSE { every } else { quiet });
+            // A large folder is looked at less often, and so is one that has long stood still.
+            let soon = poll.scale(1, 20).max(clock::now().since(now).scale(10, 1));
+            let soon = soon.max(self.rhythm.gap().scale(1, 20).min(poll));
+            let soon = soon.min(if self.failures > TRIES_BEFORE_PAUSE { every } else { poll });
             let is_late = self.due_since.is_some_and(|since| now.since(since) >= self.schedule.late());
             let cause;
             (wait, cause) = match looked {
                 Look::Taken | Look::Same => {
                     // The notice stays for as long as each snapshot has to wait.
                     lengthened = lengthened.filter(|(_, is_new)| *is_new).map(|(cause, _)| (cause, false));
-                    (Some(every), None)
+                    (Some(self.plan(clock::now(), every)), None)
                 }
-                Look::NothingNew => (Some(quiet), None),
+                Look::NothingNew => (Some(soon), None),
                 Look::Empty => (
-                    Some(quiet),
+                    Some(poll),
                     (now.since(self.started) > every + FIRST_SAVE_WITHIN).then(|| NOTHING_SAVED.into()),
                 ),
                 Look::HeldBack(cause) => (Some(soon), is_late.then_some(cause)),
@@ -143,7 +162,7 @@ impl Watcher {
                         "the job writes all the time, so it is paused for each snapshot. The interval is {} longer, to keep pauses within 2 % of its time",
                         Span::secs(wait.as_millis().div_ceil(1_000))
                     );
-                    lengthened = (wait > quiet).then_some((cause, true)).or(lengthened);
+                    lengthened = (wait > poll).then_some((cause, true)).or(lengthened);
                     (
                         Some(wait),
                         self.capturer
@@ -162,6 +181,16 @@ impl Watcher {
         }
     }
 
+    /// Makes the next snapshot due after so long. Returns how long to sleep, which leaves time to learn the job's rhythm.
+    pub(crate) fn plan(&mut self, now: Instant, due_in: Span) -> Span {
+        self.not_before = now + due_in;
+        let sleep = due_in - self.schedule.quiet().scale(BUSY_PERIODS, 1).min(due_in);
+        if sleep > Span::ZERO {
+            self.rhythm = self.schedule.rhythm();
+        }
+        sleep
+    }
+
     /// Takes a snapshot if anything has changed and this is a good moment.
     pub(crate) fn look(&mut self, now: Instant) -> Look {
         if self.capturer.voter.last == Tally::default() {
@@ -178,12 +207,12 @@ impl Watcher {
             (self.due_since, self.failures) = (None, 0);
             return if all.has_files { Look::NothingNew } else { Look::Empty };
         }
-        self.due_since.get_or_insert(now);
+        self.due_since.get_or_insert(now.max(self.not_before));
         if all.objection.is_some() {
             return self.refused(all);
         } else if all.wait > Span::ZERO {
             // What the job saves meanwhile is copied before the pause, and the wait is not one for a good moment.
-            if all.wait > self.schedule.quiet() && self.failures == TRIES_BEFORE_PAUSE {
+            if all.wait > self.schedule.poll() && self.failures == TRIES_BEFORE_PAUSE {
                 (self.due_since, self.failures) = (None, TRIES_BEFORE_PAUSE - 1);
             }
             return Look::Postponed(all.wait);
@@ -200,7 +229,8 @@ impl Watcher {
         match self.capturer.capture(now, with_pause, &judge) {
             Ok(is_new) => {
                 self.usual_pause = with_pause.then(|| self.capturer.paused - paused).or(self.usual_pause);
-                (self.rhythm, self.due_since, self.failures) = (Rhythm::new(self.schedule.quiet()), None, 0);
+                self.due_since = None;
+                self.failures = 0;
                 if is_new { Look::Taken } else { Look::Same }
             }
             Err(all) => {
@@ -233,9 +263,19 @@ impl Watcher {
         self.refuse_cut_save(survey)?;
         let has_changed = survey.has_changed(&values) || survey.0.values().any(|item| item.is_mapped());
         self.rhythm.observe(survey, now);
-        let is_saving = has_changed && !self.rhythm.is_between_saves(survey);
-        let objection =
-            unfinished(&self.rhythm, &seen, lockstep).or_else(|| is_saving.then(|| changing(&seen)));
+        let mut objection = unfinished(&self.rhythm, &seen, lockstep);
+        if now < self.not_before {
+            objection = Some("it is not due yet".into());
+        } else if objection.is_none() && has_changed && !self.rhythm.is_between_saves(survey) {
+            self.copy_provisionally(&seen);
+            objection = Some(match self.rhythm.awaited(survey) {
+                Some((path, _)) => format!("{:.120} is still from the save before", path.to_string_lossy()),
+                None => changing(&seen),
+            });
+        }
+        if self.rhythm.gap() == Span::ZERO {
+            self.is_copied = false;
+        }
         let open_bytes =
             survey.0.values().filter(|item| item.open.is_some()).map(|item| item.meta.len()).sum();
         Ok(Vote {
@@ -245,6 +285,15 @@ impl Watcher {
             wait: self.wait_for_pause(now, open_bytes),
             ..Vote::default()
         })
+    }
+
+    /// Copies the saves while it waits, so that the snapshot is ready before the job's next save begins.
+    fn copy_provisionally(&mut self, seen: &Seen) {
+        let is_halfway = self.rhythm.gap() >= self.rhythm.needed_gap(&seen.survey).scale(1, 2);
+        if is_halfway && !self.is_copied && self.capturer.voter.node == 0 {
+            self.is_copied = true;
+            seen.prefill();
+        }
     }
 
     /// A file that a full disk has cut short is closed and quiet like any other, so only a later save counts.

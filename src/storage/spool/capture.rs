@@ -45,6 +45,15 @@ pub(crate) struct Seen {
     sequence: u64,
 }
 
+impl Seen {
+    /// Copies what stands still into the cache. It only saves time, so it may fail.
+    pub fn prefill(&self) {
+        if let Ok(_lock) = self.values.try_lock() {
+            let _ = copy::prefill(&self.source, &self.survey, &self.values);
+        }
+    }
+}
+
 /// Says why this is a bad moment for a snapshot.
 pub(crate) type Judge<'a> = &'a dyn Fn(&Seen) -> Option<String>;
 
@@ -113,12 +122,11 @@ impl Capturer {
         let staged = self.stage(now, with_pause, judge);
         self.resume();
         let (seen, all) = staged.map_err(|mut vote| {
-            if self.voter.node == 0 && vote.wait == Span::ZERO {
-                // It only saves time.
-                let _ = self.see(now).and_then(|seen| {
-                    let _lock = seen.values.try_lock()?;
-                    copy::prefill(&seen.source, &seen.survey, &seen.values)
-                });
+            if self.voter.node == 0
+                && vote.wait == Span::ZERO
+                && let Ok(seen) = self.see(now)
+            {
+                seen.prefill();
             }
             if let Some((why, refusal)) = vote.objection.as_mut().zip(refusal) {
                 *why += &format!(", and the job cannot be paused, because {refusal}");

@@ -69,6 +69,12 @@ pub(crate) fn is_text(file: &File, size: u64) -> bool {
     read(file, 0, size.min(512)).is_some_and(|head| head.iter().all(|byte| *byte >= 7))
 }
 
+/// Whether it begins like text, or like the events of TensorBoard or W&B.
+pub(crate) fn is_log(file: &File, size: u64) -> bool {
+    let head = read(file, 0, size.min(64)).unwrap_or_default();
+    is_text(file, size) || head.starts_with(b":W&B") || head.windows(11).any(|word| word == b"brain.Event")
+}
+
 pub(crate) fn ends_a_line(file: &File, size: u64) -> bool {
     read(file, size.saturating_sub(1), 1).is_some_and(|last| last == b"\n")
 }

@@ -9,13 +9,14 @@ use starling_os::clock;
 
 use crate::copy::{self, Method, PARTIAL};
 use crate::dir::{self, Dir};
+use crate::full_disk::FORGONE;
 use crate::observer::Evidence;
 use crate::source::Source;
 use crate::survey::{Item, Survey};
 use crate::torn::{Doubts, Torn};
 use crate::{BYPASSED, CACHE, SPOOL, Spool, barrier, commits, cut, names, queue, restored, settings};
 
-/// Set once the last snapshot is in the queue, or must not be taken.
+/// Set once the last snapshot is in the queue.
 pub(crate) const TAKEN: &str = "last-taken";
 const LAST_PART: &str = "last-part";
 /// The job can write the number of its ranks.
@@ -116,7 +117,7 @@ impl Spool {
         let exit = self.worst_exit();
         let has_crashed = exit.ending >= Ending::Failed;
         // A job that commits says itself when a save is finished.
-        if [BYPASSED, TAKEN].iter().any(|name| spool.get::<bool>(name).is_some())
+        if [BYPASSED, TAKEN, FORGONE].iter().any(|name| spool.get::<bool>(name).is_some())
             || has_crashed && commits(&spool)
         {
             return Ok(());
@@ -129,6 +130,16 @@ impl Spool {
             return Ok(());
         }
         let evidence = Evidence::read(&spool, exit.ranks);
+        // The stop could not wait for the rest of a save, and no program could tell that it is mixed.
+        if exit.ending == Ending::Interrupted
+            && let Some(path) = evidence.outdated(&survey)
+        {
+            if commits(&spool) {
+                return Ok(());
+            }
+            let cause = format!("{:.120} is still from the save before", path.to_string_lossy());
+            return Err(io::Error::other(format!("{}: {cause}", Assessment::ENDED_DURING_A_SAVE)));
+        }
         let find = |survey: &Survey, is_strict: bool| {
             let torn = find_torn(&source, survey, &evidence, exit.ending, is_strict);
             if settings.lockstep { torn.of_one_rank(survey) } else { torn }

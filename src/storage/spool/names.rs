@@ -14,7 +14,7 @@ pub(crate) enum Kind {
     Rows,
     /// A file that the job keeps open and up to date, such as a database or a mapped array.
     Store,
-    /// A log, or settings that a framework writes when it starts. It is no sign of progress.
+    /// A log, or settings that a framework writes when it starts, if its content bears that out.
     Diagnostic,
 }
 

@@ -19,6 +19,9 @@ use crate::writers::Writers;
 use crate::{BYPASSED, LAST_COMMIT, SPOOL, Spool, names, settings};
 
 const QUIET: Span = Span::secs(2);
+/// An attempt that has only just begun has shown no rhythm, so new files must stand still for this long.
+const QUIET_AT_FIRST: Span = Span::secs(15);
+const FIRST_SAVES_WITHIN: Span = Span::secs(45);
 /// A save that has not changed for this long is not waited for.
 const ABANDONED_AFTER: Span = Span::secs(10);
 /// A save stands still while it is synced, so it gets a further second for each so many bytes.
@@ -43,6 +46,9 @@ pub(crate) struct Evidence {
     /// Each log as it was first seen since it was last rewritten, by the hash of its path.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub logs: BTreeMap<u64, Sample>,
+    /// The stamps of the newest file, and of one that had yet to follow it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub awaited: Option<(u64, u64)>,
 }
 
 /// One state of a log.
@@ -80,6 +86,15 @@ impl Evidence {
         })
     }
 
+    /// A file from the save before, if the folder is still as it was when that file was expected to change.
+    pub fn outdated<'a>(&self, survey: &'a Survey) -> Option<&'a Path> {
+        let (newest, awaited) = self.awaited?;
+        if survey.newest_save()?.1.stamp != newest {
+            return None;
+        }
+        survey.0.iter().find(|(_, item)| item.stamp == awaited).map(|(path, _)| path.as_path())
+    }
+
     fn name(node: u32) -> String {
         format!("evidence-{node}.json")
     }
@@ -104,10 +119,19 @@ impl Evidence {
 pub enum Saving {
     /// It is between two saves.
     No,
+    /// Nothing is amiss, but the newest save is so recent that more files may follow.
+    Perhaps,
     /// A save is, or may be, in progress.
     Yes,
     /// A save is unfinished, and does not advance.
     Stuck,
+}
+
+impl Saving {
+    /// Whether a signal should wait.
+    pub fn is_worth_waiting(self) -> bool {
+        matches!(self, Self::Perhaps | Self::Yes)
+    }
 }
 
 /// The result of one look.
@@ -126,6 +150,7 @@ pub struct Observer {
     node: u32,
     writers: Writers,
     rhythm: Rhythm,
+    first_look: Option<Instant>,
     /// The latest state of each log.
     logs: BTreeMap<u64, Sample>,
     /// The job may have been dead at the latest look, so what that clears counts only at the next one.
@@ -136,9 +161,9 @@ pub struct Observer {
 impl Observer {
     /// Only processes that started at `since` or later, in ticks since boot, can be the job's.
     pub fn new(spool: Spool, node: u32, since: u64) -> Self {
-        let (writers, rhythm) = (Writers::new(since, false, GAP_MAX), Rhythm::new(QUIET));
+        let (writers, rhythm) = (Writers::new(since, false, GAP_MAX), Rhythm::new(QUIET, GAP_MAX));
         let (logs, latest, stored) = Default::default();
-        Self { spool, node, writers, rhythm, logs, latest, stored }
+        Self { spool, node, writers, rhythm, first_look: None, logs, latest, stored }
     }
 
     /// It fails with `ResourceBusy` if a file vanishes meanwhile.
@@ -150,6 +175,7 @@ impl Observer {
         self.follow_logs(&source, &survey);
         self.rhythm.observe(&survey, now);
         self.record(&spool, &survey);
+        let is_early = now.since(*self.first_look.get_or_insert(now)) < FIRST_SAVES_WITHIN;
         let saving = if spool.get::<bool>(BYPASSED).is_some() {
             Saving::No
         } else if self.rhythm.unfinished(&source, &survey).cause().is_some() {
@@ -160,10 +186,19 @@ impl Observer {
             && survey.newest_save().is_some_and(|(path, _)| names::is_temporary(path))
         {
             Saving::Yes
-        } else if survey.newest_save().is_none() || self.rhythm.is_between_saves(&survey) {
+        } else if survey.newest_save().is_none() {
             Saving::No
+        } else if !self.rhythm.is_between_saves(&survey) {
+            let is_resting = self.rhythm.is_quiet() && self.rhythm.awaited(&survey).is_none();
+            if is_resting { Saving::Perhaps } else { Saving::Yes }
+        } else if is_early
+            && self.rhythm.gap() < QUIET_AT_FIRST
+            && !self.rhythm.knows_order(&survey)
+            && !self.rhythm.is_restless(&survey)
+        {
+            Saving::Perhaps
         } else {
-            Saving::Yes
+            Saving::No
         };
         let fingerprint = format!("{}-{}", survey.fingerprint(), spool.get(LAST_COMMIT).unwrap_or(0u64));
         Ok(Observation { fingerprint, saving })
@@ -200,6 +235,8 @@ impl Observer {
             }
         }
         evidence.open.extend(&latest.open);
+        let awaited = survey.newest_save().zip(self.rhythm.awaited(survey));
+        evidence.awaited = awaited.map(|((_, newest), (_, awaited))| (newest.stamp, awaited.stamp));
         // If the disk is full, the next look tries again.
         if evidence != self.stored && spool.store(&Evidence::name(self.node), &evidence).is_ok() {
             self.stored = evidence;

@@ -1,29 +1,49 @@
 //! Tells from the times at which a job's saves change whether it is between two of them.
+//!
+//! A save may stand still between two of its files. But a job computes for longer than that, and it writes its files in
+//! the same order each time.
 
 use std::collections::HashMap;
+use std::path::Path;
 
 use starling_base::{Instant, Span};
 
-use crate::names;
+use crate::names::{self, Kind};
 use crate::source::Source;
-use crate::survey::Survey;
+use crate::survey::{Item, Survey, key};
+use crate::times::modified;
 use crate::torn::{Doubts, GAP_MAX, Torn};
 
 /// A job has to be busy for this many quiet periods before a shorter gap will do.
-const BUSY_PERIODS: u64 = 2;
+pub(crate) const BUSY_PERIODS: u64 = 2;
 const SERIES_MAX: usize = 1_000;
+const FILES_MAX: usize = 10_000;
+
+/// The closed states in which one file was seen.
+#[derive(Debug)]
+struct Writes {
+    count: u64,
+    /// Modification times in nanoseconds.
+    latest: i64,
+    previous: Option<i64>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Rhythm {
-    /// A gap of this length ends a save.
+    /// A gap of this length ends a save, unless something suggests that the save goes on.
     quiet: Span,
+    /// A gap of this length always does.
+    certain: Span,
     fingerprint: String,
     changed_at: Instant,
     looked_at: Instant,
     is_unchanged: bool,
-    /// The rest is about the time since the last such gap.
+    /// The recent gaps, each with the time at which it is forgotten.
+    gaps: Vec<(Span, Instant)>,
+    /// By the hash of each file's path.
+    writes: HashMap<u64, Writes>,
+    /// The rest is about the time since the last quiet period.
     busy_since: Instant,
-    longest_gap: Span,
     /// The stamp of each file that was closed and the newest, by its series.
     written: HashMap<u64, u64>,
     /// The job has written such a file again, so this is not one long save.
@@ -31,26 +51,47 @@ pub(crate) struct Rhythm {
 }
 
 impl Rhythm {
-    pub fn new(quiet: Span) -> Self {
-        Self { quiet, ..Self::default() }
+    pub fn new(quiet: Span, certain: Span) -> Self {
+        Self { quiet, certain, ..Self::default() }
     }
 
     pub fn observe(&mut self, survey: &Survey, now: Instant) {
         let fingerprint = survey.fingerprint_of_saves();
         self.is_unchanged = fingerprint == self.fingerprint;
         if !self.is_unchanged {
-            if self.fingerprint.is_empty() || self.gap() >= self.quiet {
-                *self = Self { busy_since: now, ..Self::new(self.quiet) };
+            let gap = self.gap();
+            if self.fingerprint.is_empty() || gap >= self.quiet {
+                self.busy_since = now;
+                self.written.clear();
+                self.repeats = false;
             }
-            // One unusual gap is forgotten over time.
-            self.longest_gap = self.longest_gap.scale(15, 16).max(self.gap());
-            (self.fingerprint, self.changed_at) = (fingerprint, now);
+            self.gaps.retain(|(_, until)| now < *until);
+            self.gaps.push((gap, now + gap.clamp(self.quiet, self.certain).scale(BUSY_PERIODS, 1)));
+            self.fingerprint = fingerprint;
+            self.changed_at = now;
         }
         self.looked_at = now;
+        self.note_writes(survey);
         if let Some((path, item)) = survey.newest_save().filter(|(_, item)| item.open.is_none()) {
             self.repeats = self.repeats
                 || self.written.len() >= SERIES_MAX
                 || self.written.insert(names::series(path), item.stamp).is_some_and(|old| old != item.stamp);
+        }
+    }
+
+    fn note_writes(&mut self, survey: &Survey) {
+        for (path, item) in closed_saves(survey) {
+            let latest = modified(&item.meta);
+            let has_room = self.writes.len() < FILES_MAX;
+            match self.writes.get_mut(&key(path)) {
+                Some(known) if known.latest != latest => {
+                    *known = Writes { count: known.count + 1, latest, previous: Some(known.latest) };
+                }
+                None if has_room => {
+                    self.writes.insert(key(path), Writes { count: 1, latest, previous: None });
+                }
+                _ => {}
+            }
         }
     }
 
@@ -59,23 +100,53 @@ impl Rhythm {
         self.looked_at.since(self.changed_at)
     }
 
-    fn is_quiet(&self) -> bool {
+    pub fn is_quiet(&self) -> bool {
         self.is_unchanged && self.gap() >= self.quiet
     }
 
-    /// Whether the job is quiet, or never is and has reached one of its longer gaps.
+    /// Whether the job saves again and again without a quiet period.
+    pub fn is_restless(&self, survey: &Survey) -> bool {
+        let is_busy = self.changed_at.since(self.busy_since) >= self.quiet.scale(BUSY_PERIODS, 1);
+        is_busy && (self.repeats || survey.newest_save().is_none())
+    }
+
+    /// Whether the newest file has replaced an earlier one, which shows what follows it.
+    pub fn knows_order(&self, survey: &Survey) -> bool {
+        survey.newest_save().is_some_and(|(path, _)| self.writes.get(&key(path)).is_some_and(|w| w.count > 1))
+    }
+
+    /// A file that followed the newest one in the save before, and that may yet follow it in this one.
+    pub fn awaited<'a>(&self, survey: &'a Survey) -> Option<(&'a Path, &'a Item)> {
+        if self.gap() >= self.certain || self.is_restless(survey) {
+            return None;
+        }
+        let newest = self.writes.get(&key(survey.newest_save()?.0))?;
+        let previous = newest.previous?;
+        let within = (newest.latest.saturating_sub(previous) / 2).min(GAP_MAX.as_millis() as i64 * 1_000_000);
+        closed_saves(survey).find(|(path, _)| {
+            self.writes.get(&key(path)).is_some_and(|other| {
+                other.count < newest.count && (0..within).contains(&other.latest.saturating_sub(previous))
+            })
+        })
+    }
+
+    /// How long the saves must stand still before the newest counts as whole.
+    pub fn needed_gap(&self, survey: &Survey) -> Span {
+        if self.awaited(survey).is_some() {
+            return self.certain;
+        }
+        let longest = self.gaps.iter().map(|(gap, _)| *gap).max().unwrap_or(Span::ZERO);
+        let least = if self.is_restless(survey) { Span::ZERO } else { self.quiet };
+        longest.scale(3, 4).clamp(least, self.certain)
+    }
+
     pub fn is_between_saves(&self, survey: &Survey) -> bool {
-        let is_restless = (self.repeats || survey.newest_save().is_none()) && self.is_busy();
-        self.is_quiet() || is_restless && self.gap() >= self.longest_gap.scale(1, 2)
+        self.gap() >= self.needed_gap(survey)
     }
 
     /// Whether the job was in a gap at the last look, and has begun to save since.
     pub fn has_moved_on(&self, survey: &Survey) -> bool {
         self.is_unchanged && survey.fingerprint_of_saves() != self.fingerprint
-    }
-
-    fn is_busy(&self) -> bool {
-        self.looked_at.since(self.busy_since) > self.quiet.scale(BUSY_PERIODS, 1)
     }
 
     /// What a running job has yet to finish.
@@ -85,8 +156,13 @@ impl Rhythm {
                 item.meta.len() == 0 && !self.is_quiet() && item.saved.is_some_and(|(_, size)| size > 0)
             },
             missing_files: self.gap() < GAP_MAX,
-            first_save: &|_| self.gap() < self.quiet.scale(2, 1),
+            first_save: &|_| false,
         };
         Torn::find(source, survey, &doubts)
     }
+}
+
+fn closed_saves(survey: &Survey) -> impl Iterator<Item = (&Path, &Item)> {
+    let all = survey.0.iter().map(|(path, item)| (path.as_path(), item));
+    all.filter(|(_, item)| item.kind == Kind::Save && item.meta.is_file() && item.open.is_none())
 }

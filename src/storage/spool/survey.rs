@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, CompactSort};
-use starling_data::Limits;
+use starling_data::{Limits, data_bytes};
 
 use crate::dir::{self, Dir};
 use crate::names::{self, Kind};
@@ -132,13 +132,16 @@ pub(crate) fn key(path: &Path) -> u64 {
 }
 
 impl Source {
-    /// Whether a file seems to hold more than logs.
+    /// Whether a file may hold more than logs. Its name alone never says that it does not.
     pub fn is_work(&self, path: &Path, item: &Item) -> bool {
-        let is_journal = || {
-            names::may_be_journal(path)
-                && self.read(path).is_ok_and(|file| formats::is_json_lines(&file, item.meta.len()))
+        let size = item.meta.len();
+        let holds_data = |file: std::fs::File| {
+            !formats::is_log(&file, size)
+                || names::may_be_journal(path) && formats::is_json_lines(&file, size)
         };
-        !item.meta.is_dir() && item.meta.len() > 0 && (item.kind != Kind::Diagnostic || is_journal())
+        !item.meta.is_dir()
+            && size > 0
+            && (item.kind != Kind::Diagnostic || self.read(path).is_ok_and(holds_data))
     }
 
     pub fn survey(&self, limits: Limits) -> io::Result<Survey> {
@@ -150,7 +153,11 @@ impl Source {
                 if self.save_folder(path).is_some() { Kind::Save } else { Kind::Diagnostic }
             } else {
                 files += 1;
-                bytes = bytes.saturating_add(if meta.is_file() { meta.len() } else { 0 });
+                bytes = bytes.saturating_add(if meta.is_file() {
+                    data_bytes(meta.len(), meta.blocks())
+                } else {
+                    0
+                });
                 names::kind(path, path.parent().and_then(|folder| self.save_folder(folder)).is_some())
             };
             let target = meta

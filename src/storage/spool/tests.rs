@@ -11,6 +11,7 @@ use super::*;
 mod gangs;
 mod history;
 mod saves;
+mod slow_saves;
 
 const ALONE: Commit<'static> = Commit { folder: None, rank: 0, ranks: 1, patience: Span::secs(60) };
 const LIMITS: Limits = Limits { bytes: 1_000, files: 10 };
@@ -72,7 +73,7 @@ fn after(span: Span) -> Instant {
 }
 
 fn looks(watcher: &mut Watcher) -> bool {
-    (0..2).any(|_| watcher.look(after(Span::secs(10))) == Look::Taken)
+    (0..4).any(|_| watcher.look(after(Span::secs(20))) == Look::Taken)
 }
 
 fn ended(spool: &Spool, ending: Ending) {
@@ -260,7 +261,9 @@ fn a_periodic_snapshot_waits_until_the_saves_are_quiet_and_closed() {
     assert!(!looks(&mut watcher), "the folder is empty");
     save(&spool, 1);
     let writer = fs::File::options().append(true).open(spool.folder().join("step")).expect("opened");
-    assert!(!looks(&mut watcher), "a file is open");
+    for _ in 0..3 {
+        assert_eq!(watcher.look(after(Span::secs(20))), Look::HeldBack("step is open for writing".into()));
+    }
     drop(writer);
     let _reader = fs::File::open(spool.folder().join("step")).expect("opened");
     assert!(looks(&mut watcher));

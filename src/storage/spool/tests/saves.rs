@@ -102,6 +102,9 @@ fn new_logs_are_kept_but_only_new_results_are_progress() {
     {
         assert_eq!(after(log, "x"), format!("a.pt {log}, no progress"));
     }
+    let events = "\x18\0\0\0\0\0\0\0crc.\x09\0\0\0\0\0\0\0\0\x1a\x0dbrain.Event:2";
+    assert_eq!(after("events.out.tfevents.1", events), "a.pt events.out.tfevents.1, no progress");
+    assert_eq!(after("db/000003.log", "crc.\x05\0\x01value"), "a.pt db/000003.log");
     for results in ["results.jsonl", "journal.log"] {
         assert_eq!(after(results, "{}\n{}\n"), format!("a.pt {results}"));
     }
@@ -135,7 +138,7 @@ fn what_was_seen_closed_survives_a_killed_supervisor_and_what_was_open_does_not(
     let mut saving = |seconds| observer.look(after(Span::secs(seconds))).expect("looked").saving;
     assert_eq!(saving(0), Saving::No);
     put_in_turn(&spool, &[("weights-1", "both of its halves"), ("../later", "")]);
-    assert_eq!([saving(1), saving(1), saving(1)], [Saving::Yes, Saving::Yes, Saving::No]);
+    assert_eq!([saving(1), saving(1), saving(1)], [Saving::Yes, Saving::Yes, Saving::Perhaps]);
     let mut open = fs::File::create(spool.folder().join("weights-2")).expect("created");
     open.write_all(b"the first half").expect("written");
     assert_eq!([saving(1), saving(5), saving(5)], [Saving::Yes, Saving::Yes, Saving::Stuck]);
@@ -183,7 +186,7 @@ fn a_job_that_is_never_quiet_gets_snapshots_by_default_until_it_commits() {
     let mut is_taken = || {
         (1..20).any(|step| {
             save(&spool, step);
-            (0..4).any(|_| watcher.look(after(Span::millis(250))) == Look::Taken)
+            (0..4).any(|_| watcher.look(after(Span::secs(2))) == Look::Taken)
         })
     };
     assert!(is_taken());
@@ -234,4 +237,16 @@ fn a_kept_path_that_the_job_makes_a_file_is_kept_too() {
     fs::rename(old.next(0).expect("read").expect("a snapshot").path, new.folder()).expect("checked out");
     new.keep(second.path(), &["out/model.pt".into()]).and_then(|()| new.restored()).expect("restored");
     assert_eq!(fs::read_to_string(second.path().join("out/model.pt")).expect("the file"), ZIP);
+}
+
+#[test]
+fn the_holes_of_an_open_store_are_neither_counted_nor_copied() {
+    let (spool, _folder) = spool(false);
+    spool.create(&Settings { limits: Limits { bytes: 1 << 20, files: 10 }, lockstep: false }).unwrap();
+    let mut store = fs::File::create(spool.folder().join("data.db")).unwrap();
+    store.write_all(b"a record").unwrap();
+    store.set_len(16 << 30).unwrap();
+    assert!(looks(&mut watcher_of(&spool)));
+    let copy = spool.next(0).unwrap().unwrap().path.join("data.db").metadata().unwrap();
+    assert!(copy.len() == 16 << 30 && copy.blocks() < 2_048, "{copy:?}");
 }
