@@ -118,7 +118,7 @@ retries: 1
 checkpoint: {every: 2s}
 run: |
   cd $CHECKPOINT_PATH; mkdir -p results
-  if [ $STARLING_EPOCH = 2 ]; then for f in results/*; do [ -s $f ] || exit 1; done; fi
+  if [ $STARLING_EPOCH != 1 ]; then for f in results/*; do [ -s $f ] || exit 1; done; fi
   if [ $STARLING_EPOCH != 1 ]; then echo found $(cat results/*).; exit; fi
   echo $RANK >shared; echo whole-$RANK >results/shard-$RANK
   until [ -e /tmp/crash ]; do echo row; sleep 0.002; done >rows-$RANK.db
@@ -138,7 +138,7 @@ run: |
     });
     // The pod may end before the command has.
     let _ = in_pod(running_pod().lines().next().expect("a pod"), "touch /tmp/crash");
-    logged(&kube, &id, 3, "found whole-0 whole-1.");
+    logged(&kube, &id, 4, "found whole-0 whole-1.");
     succeeded(&kube.state, &id);
 }
 

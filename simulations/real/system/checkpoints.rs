@@ -106,12 +106,12 @@ fn the_file_of_a_crashed_rank_gets_no_periodic_snapshot_while_another_rank_linge
         case $STARLING_EPOCH.$RANK in
         1.0) trap 'sleep 3; exit' TERM; touch ready; while :; do sleep 0.1; done;;
         1.1) until [ -e ready ]; do sleep 0.1; done; exec 3>step; echo half >&3; kill -9 $$;;
-        2.0) [ "$(cat step)" != half ];;
-        3.0) echo "attempt 3 found [$(cat step 2>/dev/null)]";;
+        [23].0) [ "$(cat step)" != half ];;
+        4.0) echo "attempt 4 found [$(cat step 2>/dev/null)]";;
         esac"#;
     let id = submit(state, &spec("nodes: 2\nretries: 1\ncheckpoint: {every: 1s}", script));
     succeeded(state, &id);
-    assert!(said(state, &id, "attempt 3 found").ends_with("found []"));
+    assert!(said(state, &id, "attempt 4 found").ends_with("found []"));
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn a_job_starts_from_the_beginning_only_when_it_has_failed_on_its_one_torn_save(
         [ ! -e model.pt ] || exit 1
         [ $STARLING_EPOCH != 1 ] || { echo 6 >epoch; printf 'PK\3\4' >model.pt; kill -9 $$; }"#;
     let id = submit(state, &json!({ "run": script, "checkpoint": "./results", "retries": 1 }).to_string());
-    assert_eq!(of_attempts(&succeeded(state, &id), "cluster").len(), 3);
+    assert_eq!(of_attempts(&succeeded(state, &id), "cluster").len(), 4);
     assert!(
         cli(state, &["logs", &id, "--attempt", "2"]).out.contains("found epoch model.pt options train.log.")
     );

@@ -74,9 +74,9 @@ impl World {
         Some(Outcome::Exited(1))
     }
 
-    /// The second attempt of an unsteady job saves nothing, so that its crash makes the job fall back.
+    /// The second and third attempts of an unsteady job save nothing, so that their crashes make the job fall back.
     pub(super) fn saves_nothing(&self, key: AttemptKey) -> bool {
-        key.epoch.0 == 2 && self.continuations.unsteady.contains(&key.job)
+        (2..=3).contains(&key.epoch.0) && self.continuations.unsteady.contains(&key.job)
     }
 
     /// C2: a resumed job never starts from nothing. C3: a job reads only the complete result of one that succeeded.

@@ -20,6 +20,9 @@ struct Continuation {
     /// The ended attempt whose last snapshot decides what follows.
     #[serde(skip_serializing_if = "Option::is_none")]
     undecided: Option<Epoch>,
+    /// The first snapshot with the saves on which one attempt has failed. That may have had another cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_once: Option<CheckpointId>,
     /// The last snapshot that the job fell back from. It does so only once for each.
     #[serde(skip_serializing_if = "Option::is_none")]
     suspect: Option<CheckpointId>,
@@ -90,8 +93,9 @@ impl JobRecord {
             .filter(move |(id, stored)| stored.committed() || Some(saves.of(*id).origin) != skipped)
     }
 
+    /// Any change counts, because a job may resume from what looks like a log.
     fn made_progress(&self, epoch: Epoch) -> bool {
-        self.last_to_save() == Some(epoch)
+        self.files.checkpointing.newest.is_some_and(|id| id.epoch == epoch)
     }
 
     /// Whether the last attempt started from what came before a suspect snapshot, and has saved nothing.
@@ -99,8 +103,8 @@ impl JobRecord {
         let Some((suspect, newest)) = state.suspect.zip(self.files.checkpointing.newest) else {
             return false;
         };
-        // Logs are given up with the fallback, which is harmless only for those of one short attempt.
-        let has_only_logs = self.saves_in(newest).origin < suspect && self.epoch.0 <= suspect.epoch.0 + 2;
+        // Logs are given up with the fallback, which is harmless only for those of a few short attempts.
+        let has_only_logs = self.saves_in(newest).origin < suspect && self.epoch.0 <= suspect.epoch.0 + 3;
         !state.cleared && (suspect == newest || has_only_logs && newest.epoch == self.epoch)
     }
 
@@ -124,7 +128,7 @@ impl JobRecord {
             same.iter().all(|(_, stored)| !stored.committed()) && Some(saves.origin) > state.suspect;
         (is_untried
             && failed_early(attempt)
-            && !self.made_progress(attempt.epoch)
+            && self.last_to_save() != Some(attempt.epoch)
             && !self.ended_during_a_save(attempt.epoch)
             && (before.is_some() || saves.is_torn && !was_killed && !is_resumed))
             .then_some((restored, before))
@@ -187,22 +191,12 @@ impl JobRecord {
             } else if *outcome == Outcome::TimedOut && progress {
                 self.reason = format!("reached its time limit at {cluster}; continues from its checkpoint");
             } else if let Some((suspect, before)) = self.fallback(attempt, &state) {
-                self.drop_confirmed_suspect(&state);
-                (state.suspect, state.cleared, state.starts_over) = (Some(suspect), false, before.is_none());
-                let next = before
-                    .map_or("has no earlier one, so it starts from the beginning".into(), |before| {
-                        format!("falls back to checkpoint {before}")
-                    });
-                self.reason = format!(
-                    "attempt {epoch} failed straight after restoring snapshot {}, which may hold an unfinished \
-                     save{} the job {next} without spending a retry",
-                    self.saves_in(suspect).origin,
-                    if before.is_some() { ", so" } else { ";" },
-                );
-                if self.spec.workdir.is_some() && !self.spec.options().checkpoint_paths.is_empty() {
-                    self.reason.push_str(
-                        "; where it runs in place, the newer files stay, so remove that save by hand",
-                    );
+                let origin = self.saves_in(suspect).origin;
+                self.reason = format!("attempt {epoch} failed straight after restoring snapshot {origin}");
+                if state.failed_once.replace(origin) == Some(origin) {
+                    self.fall_back(&mut state, suspect, before);
+                } else {
+                    self.reason.push_str(", so the job tries it once more without spending a retry");
                 }
                 self.files.checkpointing.note = Some(self.reason.clone());
             } else {
@@ -219,6 +213,24 @@ impl JobRecord {
             }
         }
         self.set_part(&state);
+    }
+
+    /// Gives up a snapshot on which two attempts have failed, and completes the reason.
+    fn fall_back(&mut self, state: &mut Continuation, suspect: CheckpointId, before: Option<CheckpointId>) {
+        self.drop_confirmed_suspect(state);
+        state.failed_once = None;
+        state.suspect = Some(suspect);
+        state.cleared = false;
+        state.starts_over = before.is_none();
+        let next = match before {
+            Some(before) => format!(", so the job falls back to checkpoint {before}"),
+            None => "; the job has no earlier one, so it starts from the beginning".into(),
+        };
+        self.reason += &format!(", which may hold an unfinished save{next} without spending a retry");
+        if self.spec.workdir.is_some() && !self.spec.options().checkpoint_paths.is_empty() {
+            self.reason
+                .push_str("; where it runs in place, the newer files stay, so remove that save by hand");
+        }
     }
 
     /// Makes the suspect snapshot the newest again, by dropping those that added logs to an earlier one.

@@ -85,6 +85,10 @@ fn attempt_with_note(
     }
 }
 
+fn crashed_twice(record: &JobRecord, snapshots: &[u8]) -> JobRecord {
+    attempt(&attempt(record, CRASH, snapshots), CRASH, snapshots)
+}
+
 fn moved(keys: &str, snapshots: &[u8]) -> JobRecord {
     attempt(&submit(1, spec(keys)), Outcome::Stopped("drain".into()), snapshots)
 }
@@ -96,6 +100,12 @@ fn next(record: &JobRecord) -> (JobState, u32, Tree) {
 #[test]
 fn a_job_falls_back_once_and_returns_to_a_snapshot_that_was_not_the_cause() {
     let record = attempt(&moved("checkpoint: auto, retries: 1", &[2, 4, 6]), CRASH, &[]);
+    assert_eq!(next(&record), (JobState::Pending, 0, tree(6)), "one failure may have any cause");
+    let stored = serde_json::json!({ "failed_once": { "epoch": 1, "sequence": 6 } });
+    assert_eq!(record.ext["continuation"], stored);
+    let saved_again = attempt(&record, Outcome::Stopped("drain".into()), &[8]);
+    assert_eq!(next(&attempt(&saved_again, CRASH, &[])), (JobState::Pending, 0, tree(8)));
+    let record = attempt(&record, CRASH, &[]);
     assert_eq!(next(&record), (JobState::Pending, 0, tree(4)));
     let record = attempt(&record, CRASH, &[]);
     assert_eq!(next(&record), (JobState::Pending, 1, tree(6)));
@@ -103,7 +113,7 @@ fn a_job_falls_back_once_and_returns_to_a_snapshot_that_was_not_the_cause() {
 }
 
 #[test]
-fn new_logs_are_restored_but_are_no_progress_and_push_no_save_out() {
+fn new_logs_are_restored_and_let_a_job_continue_but_push_no_save_out() {
     let restored =
         |record: &JobRecord| (record.failures, record.checkpoint_to_restore().unwrap().0.to_string());
     let mut record = moved("checkpoint: {keep: 2}, retries: 1, on_time_limit: continue", &[2, 4]);
@@ -111,23 +121,23 @@ fn new_logs_are_restored_but_are_no_progress_and_push_no_save_out() {
         record = attempt(&record, Outcome::Stopped("drain".into()), &[LOGS]);
     }
     assert_eq!(restored(&record), (0, "4.60".into()));
-    assert_eq!(attempt(&record, Outcome::TimedOut, &[LOGS]).state, JobState::Failed);
-    let record = attempt(&record, CRASH, &[LOGS]);
+    assert_eq!(attempt(&record, Outcome::TimedOut, &[LOGS]).state, JobState::Pending);
+    let record = crashed_twice(&record, &[LOGS]);
     assert_eq!(restored(&record), (0, "1.2".into()));
-    assert_eq!(restored(&attempt(&record, CRASH, &[LOGS])), (1, "5.60".into()));
+    assert_eq!(restored(&attempt(&record, CRASH, &[LOGS])), (1, "6.60".into()));
 }
 
 #[test]
 fn a_job_starts_over_only_after_failing_on_a_torn_save_with_none_before_it() {
     assert_eq!(next(&attempt(&moved("checkpoint: auto", &[2]), CRASH, &[])), (JobState::Failed, 1, tree(2)));
-    let after_a_whole_one = attempt(&moved("checkpoint: {keep: 1}", &[2, TORN]), CRASH, &[LOGS]);
+    let after_a_whole_one = crashed_twice(&moved("checkpoint: {keep: 1}", &[2, TORN]), &[LOGS]);
     assert_eq!(next(&after_a_whole_one), (JobState::Pending, 0, tree(2)));
     let record = moved("checkpoint: auto", &[TORN]);
     let stored = r#"[[{"epoch":1,"sequence":50},{"origin":{"epoch":1,"sequence":50},"is_torn":true}]]"#;
     assert_eq!(record.ext["assessments"], serde_json::from_str::<serde_json::Value>(stored).unwrap());
     assert_eq!(next(&record), (JobState::Pending, 0, tree(TORN)));
     assert_eq!(next(&attempt(&record, Outcome::Signaled(9), &[])), (JobState::Failed, 1, tree(TORN)));
-    let record = attempt(&record, CRASH, &[LOGS]);
+    let record = crashed_twice(&record, &[LOGS]);
     assert_eq!((record.state, record.failures, record.checkpoint_to_restore()), (JobState::Pending, 0, None));
     assert_eq!(next(&attempt(&record, CRASH, &[])), (JobState::Failed, 1, tree(LOGS)));
 }
@@ -135,7 +145,8 @@ fn a_job_starts_over_only_after_failing_on_a_torn_save_with_none_before_it() {
 #[test]
 fn an_attempt_that_came_as_far_as_a_save_did_not_fail_on_its_checkpoint() {
     for (note, restored) in [(Assessment::ENDED_DURING_A_SAVE, 4), ("a rank sent no files", 2)] {
-        let record = attempt_with_note(&moved("checkpoint: auto", &[2, 4]), CRASH, &[], Some(note.into()));
+        let failed_once = attempt(&moved("checkpoint: auto", &[2, 4]), CRASH, &[]);
+        let record = attempt_with_note(&failed_once, CRASH, &[], Some(note.into()));
         assert_eq!(next(&record).2, tree(restored), "{note}");
     }
 }
@@ -188,7 +199,7 @@ fn a_resumed_job_takes_over_the_outputs_and_a_checkpoint_to_fall_back_to() {
     assert!(matches!(new.dependency_status(&new.spec.after[0], None), DependencyStatus::Unmet(_)));
     let new = new.amend(&Amendment::Inherit { which: 0, from: Arc::new(old) }).unwrap();
     assert_eq!((next(&new).2, new.files.outputs().unwrap().tree), (tree(4), tree(99)));
-    assert_eq!(next(&attempt(&new, CRASH, &[])), (JobState::Pending, 0, tree(2)));
+    assert_eq!(next(&crashed_twice(&new, &[])), (JobState::Pending, 0, tree(2)));
 }
 
 #[test]
