@@ -126,3 +126,21 @@ fn ctrl_c_says_that_the_job_goes_on() {
     assert_eq!(child.wait().expect("it ends").signal(), Some(Signal::INT.as_raw()));
     assert!(said.contains("starling cancel"), "{said}");
 }
+
+#[test]
+fn uploaded_files_have_the_same_times_in_every_attempt_and_keep_their_order() {
+    let project = Project::on([Plan::new("alpha")]);
+    for (name, seconds) in [("z-product", 1_000), ("a-source", 2_000)] {
+        project.write(name, "text");
+        let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+        fs::File::open(project.folder.join(name)).expect("opened").set_modified(time).expect("set");
+    }
+    let script = "[ a-source -nt z-product ] && stat -c %y a-source z-product; [ $STARLING_EPOCH = 2 ]";
+    project.write("show.sh", script);
+    let id = project.submit("run --retries 1 --workdir . -- sh show.sh");
+    project.run(&format!("wait {id}")).ok();
+    let [first, second] =
+        [1, 2].map(|attempt| project.run(&format!("logs {id} --attempt {attempt} --stream stdout")).out);
+    assert!(first.lines().count() == 2 && !first.contains("1970-"), "{first}");
+    assert_eq!(first, second);
+}

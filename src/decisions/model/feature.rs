@@ -133,6 +133,8 @@ features! {
     ResumeOutputs = "resume-outputs", None;
     /// Starts a replica to try the update of a service that has none.
     ServiceTrials = "service-trials", None;
+    /// Moves the modification times of uploaded code to its job's submission.
+    UploadTimes = "upload-times", None;
 }
 
 impl Feature {

@@ -185,6 +185,9 @@ fn add_guard_settings(env: &mut Env, spec: &JobSpec) {
     if let Some(limit) = starling_model::pause::limit(spec) {
         reserved::PAUSE_LIMIT.set(env, &limit);
     }
+    if let Some(at) = reserved::SUBMITTED_AT.get(&spec.env) {
+        reserved::SUBMITTED_AT.set(env, &at);
+    }
     if spec.resources.memory.0 > 0 {
         reserved::MEMORY.set(env, &spec.resources.memory.0);
     }

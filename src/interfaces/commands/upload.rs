@@ -9,7 +9,7 @@ use axum::http::Method;
 use serde::Serialize;
 use starling_base::{Bytes, TreeId};
 use starling_client::client::ClientFailure;
-use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
+use starling_client::documents::{CodeUploadDocument, ErrorBody, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 use starling_data::{ErrorKind, Limits, Progress, Scan, SkipReason, Skipped, UploadOptions};
 use starling_model::files::Tree;
@@ -139,6 +139,8 @@ pub struct Uploader<'a> {
     dry_run: bool,
     /// The service file that its draft comes from, if it is a service's.
     service: Option<&'a Path>,
+    /// A job has an idempotency key, so a fresh copy of its folder must give the same tree.
+    has_key: bool,
     /// The error says why an optional upload failed.
     done: BTreeMap<Destination, Result<Uploaded, String>>,
 }
@@ -146,7 +148,12 @@ pub struct Uploader<'a> {
 impl<'a> Uploader<'a> {
     /// In a dry run, folders are read and described but not sent.
     pub fn new(asking: &'a Asking, dry_run: bool) -> Self {
-        Self { asking, dry_run, service: None, done: BTreeMap::new() }
+        Self { asking, dry_run, service: None, has_key: false, done: BTreeMap::new() }
+    }
+
+    /// Says whether the job is submitted with a key that its file does not have.
+    pub fn keyed(self, has_key: bool) -> Self {
+        Self { has_key, ..self }
     }
 
     /// An uploader for the folder of the service in this file.
@@ -163,7 +170,13 @@ impl<'a> Uploader<'a> {
         };
         let spec = match self.service {
             Some(_) => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
-            None => parse_before_upload(&draft.document).map_err(invalid)?.spec,
+            None => {
+                let submission = parse_before_upload(&draft.document).map_err(invalid)?;
+                if submission.key.is_some() && !std::mem::replace(&mut self.has_key, true) {
+                    self.done.clear();
+                }
+                submission.spec
+            }
         };
         if let Some(file) = spec.options().checkpoint_paths.iter().find(|kept| folder.join(kept).is_file()) {
             let hint = "name the folder that the program saves into, as in --checkpoint ./results";
@@ -243,8 +256,9 @@ impl<'a> Uploader<'a> {
             (TENANT_HEADER, tenant.to_owned()),
         ];
         let limits = client.json(Method::GET, "/v1/uploads", None, &headers, LIMITS_WITHIN).await;
-        let UploadLimitsDocument { bytes_max, files_max } = limits.map_err(older_peer)?;
-        let limits = Limits { bytes: bytes_max, files: files_max };
+        let CodeUploadDocument { limits, takes_times } = limits.map_err(older_peer)?;
+        let limits = Limits { bytes: limits.bytes_max, files: limits.files_max };
+        let with_times = takes_times && self.service.is_none() && !self.has_key;
         let (implicit, skypilot_rules) =
             (*reason == Reason::Implicit, *reason == Reason::Task || !parts.is_empty());
         let service_file = self.service.and_then(|file| file.canonicalize().ok());
@@ -259,9 +273,13 @@ impl<'a> Uploader<'a> {
         };
         let (path, listed) = (folder.clone(), parts.clone());
         let has_content = *reason != Reason::Empty;
-        let read = move |meter| match has_content && listed.is_empty() {
-            true => starling_data::scan_upload(&path, &options, meter),
-            false => starling_data::scan_parts(&listed, &options, meter),
+        let read = move |meter| {
+            let scan = if has_content && listed.is_empty() {
+                starling_data::scan_upload(&path, &options, meter)?
+            } else {
+                starling_data::scan_parts(&listed, &options, meter)?
+            };
+            if with_times { scan.with_file_times() } else { Ok(scan) }
         };
         let scan = scan(read, "workdir must name a folder on this machine").await?;
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());

@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_data::{Error, Hold, order_change_times, set_times};
+use starling_base::WallTime;
+use starling_data::{Error, Hold, ListedOutput, Manifest, order_change_times, redate_upload, set_times};
 use starling_model::JobSpec;
+use starling_model::reserved::{self, Environment};
 use starling_os::shared_folder;
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
@@ -39,6 +41,13 @@ impl WorkingFolder {
             .await?;
         }
         Ok(())
+    }
+}
+
+/// Gives checked-out code the times that it has in every attempt of its job. Blocks.
+pub fn date_code(workdir: &Path, code: &Manifest, env: &dyn Environment) {
+    if let Some(at) = reserved::SUBMITTED_AT.get(env) {
+        redate_upload(workdir, code, WallTime(at));
     }
 }
 
@@ -88,6 +97,8 @@ impl Workspace {
         let commits = matches!(start.restore, Restore::From { job_commits: true, .. });
         let resumes = start.restore.outputs().is_some();
         let runtime = self.container_runtime.clone();
+        let workspace = self.clone();
+        let key = start.key;
         blocking(move || {
             let own =
                 if let Some(WorkingFolder::Own(folder)) = &folder { Some(folder.clone()) } else { None };
@@ -130,7 +141,15 @@ impl Workspace {
                 if !spec.files.as_ref().is_some_and(|files| files.has_outputs()) {
                     return Ok(());
                 }
-                OutputBaseline::record(&spool, own.clone(), declared(&spec), kept(&spec))
+                // Uploaded files are outputs only if they are named.
+                let named = declared(&spec);
+                let takes_all = !named.is_empty();
+                let code = if resumes && !takes_all { workspace.code(key).ok().flatten() } else { None };
+                let is_inherited = |file: &ListedOutput| {
+                    let uploaded = code.as_ref().and_then(|code| code.entry(&file.path));
+                    takes_all || resumes && uploaded.is_none()
+                };
+                OutputBaseline::record(&spool, own.clone(), named, kept(&spec), &is_inherited)
             };
             finish().map_err(|e| failed("restore the checkpoint from", spool.root(), &e))
         })

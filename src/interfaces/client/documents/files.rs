@@ -23,6 +23,17 @@ pub struct UploadLimitsDocument {
     pub files_max: u64,
 }
 
+/// How to upload a job's code.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CodeUploadDocument {
+    /// The fields that peers of every version give.
+    #[serde(flatten)]
+    pub limits: UploadLimitsDocument,
+    /// Whether the tree may have its files' modification times, because every peer knows what to do with them.
+    #[serde(default)]
+    pub takes_times: bool,
+}
+
 /// A job's files and the clusters that keep them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FilesDocument {

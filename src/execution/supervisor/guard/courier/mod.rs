@@ -32,6 +32,7 @@ use crate::channel;
 use crate::channel::{OutputsReport, TransferNews, TransferReport, Transfers};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
 use crate::gang_restore::GangRestore;
+use crate::workspace::folder::date_code;
 use crate::workspace::selection::OutputSelection;
 use crate::workspace::unsaved::OutputBaseline;
 
@@ -213,17 +214,20 @@ impl Courier {
     fn fetch(self: &Arc<Self>) -> anyhow::Result<()> {
         if let Some(code) = self.transfers.code {
             let manifest = self.download(code, &self.spec.workdir)?;
+            date_code(&self.spec.workdir, &manifest, &self.spec);
             fs::write(self.dir.file(MANIFEST), manifest.encode())?;
         }
         // Without uploaded code, the folder may lie on a volume that has newer files.
         let (workdir, is_own) = (&self.spec.workdir, self.transfers.code.is_some());
+        let mut earlier = None;
         if let Some(tree) = self.transfers.earlier_outputs {
             let peer = self.connect()?;
-            patiently(FETCH_PATIENCE, |moved| {
+            let (manifest, _) = patiently(FETCH_PATIENCE, |moved| {
                 let folder = workdir.clone();
                 let wanted = move |path: &Path| is_own || folder.join(path).symlink_metadata().is_err();
                 self.runtime.block_on(peer.download_selected(tree, workdir, wanted, self.shown(moved)))
             })?;
+            earlier = Some(manifest);
         }
         if let (Some(checkpoints), Some(spool)) = (&self.transfers.checkpoints, self.spool()) {
             spool.create(&checkpoints.settings)?;
@@ -256,6 +260,10 @@ impl Courier {
                     Some(workdir.clone()),
                     self.transfers.outputs.clone(),
                     self.kept(),
+                    &|file| {
+                        is_own && !self.transfers.outputs.is_empty()
+                            || earlier.as_ref().is_some_and(|earlier| earlier.entry(&file.path).is_some())
+                    },
                 )?;
             }
         }

@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use starling_base::{JobId, PeerName, TreeId};
-use starling_client::documents::UploadLimitsDocument;
+use starling_client::documents::{CodeUploadDocument, UploadLimitsDocument};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER, copy_allowance};
 use starling_data::{ErrorKind, Route};
 use starling_model::files::{COPIES_MAX, Files, Role, Tree, holders};
@@ -97,11 +97,14 @@ async fn candidates(api: &Api, placement: &PlacementSpec, tree: &TreeId) -> ApiR
 }
 
 /// `GET /v1/uploads`
-pub async fn limits(State(api): State<Api>, headers: HeaderMap) -> ApiResult<Json<UploadLimitsDocument>> {
+pub async fn limits(State(api): State<Api>, headers: HeaderMap) -> ApiResult<Json<CodeUploadDocument>> {
     // The tree only decides the order of the candidates.
     candidates(&api, &placement(&headers)?, &TreeId::from_bytes([0; 32])).await?;
     let limits = api.data()?.upload_limits();
-    Ok(Json(UploadLimitsDocument { bytes_max: limits.bytes, files_max: limits.files }))
+    let limits = UploadLimitsDocument { bytes_max: limits.bytes, files_max: limits.files };
+    let feature = starling_model::feature::Feature::UploadTimes;
+    let takes_times = !api.handle.view().members.values().any(|member| member.supports(feature).is_no());
+    Ok(Json(CodeUploadDocument { limits, takes_times }))
 }
 
 /// `POST /v1/uploads/{tree}/{action}`
