@@ -145,3 +145,17 @@ fn a_paused_job_names_the_checkpoint_that_keeps_it_from_restarting() {
     cli(&alpha, &["checkpoint", "rm", &id, "1.1"]).ok();
     assert_eq!(succeeded(&alpha, &id)["epoch"], 2);
 }
+
+#[test]
+fn a_job_that_can_save_on_its_stop_signal_without_its_peer_is_never_paused() {
+    let mesh = Mesh::start([Plan::new("alpha")]);
+    let state = mesh.state("alpha");
+    for (keys, pauses) in
+        [("checkpoint: auto", true), ("checkpoint: /shared/run", false), ("warn: {signal: TERM}", false)]
+    {
+        let id = submit(state, &format!("run: 'true'\nhold: true\n{keys}"));
+        let record = starling_harness::get(state, &format!("/v1/jobs/{id}/record")).expect("the record");
+        let limit = record["spec"]["env"]["STARLING_GUARD_PAUSE_LIMIT"].as_str().expect("a limit");
+        assert_eq!(limit != "0", pauses, "{keys}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Gives a job its default grace period, and explains what happens while its peer is absent.
 
 use starling_base::Span;
+use starling_model::cause::remarks;
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::Then;
@@ -12,9 +13,6 @@ use super::Api;
 /// No job file can state this grace period, so it shows that the file states none.
 pub(super) const UNSET: SpecDefaults = SpecDefaults { grace: Some(Span::ZERO) };
 
-/// What a record says of an attempt that was cancelled while its peer was absent.
-const MAY_STILL_RUN: &str = "it may still be running until its peer is back";
-
 /// Completes a spec that was read with [`UNSET`].
 pub(super) fn fill_in(api: &Api, spec: &mut JobSpec) {
     if spec.on_lost_contact.grace != UNSET.grace {
@@ -25,7 +23,8 @@ pub(super) fn fill_in(api: &Api, spec: &mut JobSpec) {
         |feature| !api.handle.view().members.values().any(|member| member.supports(feature).is_no());
     let mut default = api.handle.spec_defaults().grace;
     if let Some((sooner, limit)) = api.handle.pause_defaults().filter(|_| all_have(Feature::Pause)) {
-        let pauses = spec.on_lost_contact.then == Then::Restart && limit > Span::ZERO;
+        let pauses =
+            spec.on_lost_contact.then == Then::Restart && limit > Span::ZERO && !pause::needs_signal(spec);
         pause::set_limit(spec, if pauses { limit } else { Span::ZERO });
         default = if pauses { Some(sooner) } else { default };
     }
@@ -41,7 +40,7 @@ pub(super) fn fill_in(api: &Api, spec: &mut JobSpec) {
 pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     let placement = record.placement.as_ref()?;
     let view = api.handle.view();
-    if pause::is_reason(&record.reason) {
+    if pause::is_paused(record) {
         let is_back = view.members.get(&placement.cluster)?.liveness == Liveness::Alive;
         return is_back
             .then(|| "although that peer answers, it still needs its lease and room in any quota".into());
@@ -74,9 +73,10 @@ pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     ))
 }
 
-/// Puts [`MAY_STILL_RUN`] into the past once that peer is back, because an ended job's record keeps its reason.
+/// An attempt that was cancelled while its peer was absent may still run, says its record for good. This puts that into
+/// the past once the peer is back.
 pub(super) fn update_remark(view: &View, record: &JobRecord, text: &mut String) {
-    let Some(attempt) = record.attempts.last().filter(|_| text.contains(MAY_STILL_RUN)) else { return };
+    let Some(attempt) = record.attempts.last().filter(|last| last.note.is_some()) else { return };
     // Only an attempt with files to hand over reports its end.
     let has_reported = attempt.outcome == Some(Outcome::Cancelled);
     let is_back = view.members.get(&attempt.cluster).is_some_and(|member| {
@@ -85,7 +85,7 @@ pub(super) fn update_remark(view: &View, record: &JobRecord, text: &mut String) 
             && record.homes().iter().all(|home| home.peer != member.peer || home.store == member.store)
     });
     if has_reported || is_back {
-        *text = text.replace(MAY_STILL_RUN, "it may have run on until its peer came back");
+        *text = remarks::after_return(text);
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
         };
         let says = |remark: &str| (format!("cancelled by ann ({remark})"), Some(remark.to_owned()));
         let past = says("it may have run on until its peer came back");
-        assert_eq!(shown(&record, Liveness::Lost), says(MAY_STILL_RUN));
+        assert_eq!(shown(&record, Liveness::Lost), says("it may still be running until its peer is back"));
         assert_eq!(shown(&record, Liveness::Alive), past);
         record.attempts.as_mut_slice()[0].outcome = Some(Outcome::Cancelled);
         assert_eq!(shown(&record, Liveness::Lost), past, "it had reported the end before it left again");

@@ -44,6 +44,7 @@ pub(super) struct Freezer {
     paused_containers: Vec<String>,
     /// The processes that are older than the guard, each with its inode in /proc, which a reused id does not share.
     older: RefCell<BTreeSet<(i32, u64)>>,
+    is_jax_gang: bool,
 }
 
 fn file_of(pid: i32, name: &str) -> Vec<u8> {
@@ -58,7 +59,9 @@ impl Freezer {
     pub fn new(spec: GuardSpec, guard: ProcessId, cgroup: Option<Cgroup>) -> Self {
         let cgroup = cgroup.filter(Cgroup::can_freeze);
         let (tracer, children, paused_containers, older) = Default::default();
-        Self { spec, guard, cgroup, tracer, children, paused_containers, older }
+        let command = spec.ranks.first().map_or(&[][..], |rank| &rank.argv);
+        let is_jax_gang = unpausable::is_jax_gang(&spec, command, &spec.workdir);
+        Self { spec, guard, cgroup, tracer, children, paused_containers, older, is_jax_gang }
     }
 
     /// The living processes that started after the guard. A busy machine has no time to read thousands of others again.
@@ -143,7 +146,9 @@ impl Freezer {
 
     /// Why a pause would fail now. It disturbs nothing. `is_own` says whether a tracer may be a snapshot's.
     pub fn obstacle(&self, is_own: impl Fn() -> bool) -> Option<String> {
-        if self.daemon().is_some_and(|runtime| !container::can_pause(runtime)) {
+        if self.is_jax_gang {
+            return Some(unpausable::USES_JAX.into());
+        } else if self.daemon().is_some_and(|runtime| !container::can_pause(runtime)) {
             return Some("rootless Docker pauses containers only with cgroup v2".into());
         }
         let is_available = Tracer::is_available();
