@@ -13,6 +13,7 @@ mod bad_input;
 mod bandwidth;
 mod batches;
 mod bring;
+mod causes;
 mod checkpoints;
 mod conforms;
 mod connect;

@@ -37,6 +37,7 @@ fn a_job_waits_for_cheaper_electricity_through_a_bad_file_and_a_restart() {
     shows(state, &["clusters", "alpha"], "4/4");
     let id = submit(state, "resources: {gpus: 1}\nplacement: {policy: green}\nstart_by: 12h\nrun: 'true'\n");
     shows(state, &["why", &id], "for cheaper or cleaner electricity at alpha");
+    shows(state, &["why", &id, "--json"], "\"deferred\"");
 
     fs::write(&file, "time,price_per_kwh\n08:00,cheap\n").expect("written");
     mesh.peer_mut("alpha").kill();

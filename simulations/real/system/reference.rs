@@ -66,6 +66,16 @@ fn the_table_of_routes_is_generated() {
     );
 }
 
+#[test]
+fn the_table_of_causes_is_generated() {
+    let mut table = String::from("| Code | Fault | Meaning | Remedy |\n|---|---|---|---|\n");
+    for cause in starling_model::cause::Cause::ALL {
+        let (code, fault) = (cause.code(), cause.fault().as_str());
+        table += &format!("| `{code}` | {fault} | {} | {} |\n", cause.meaning(), cause.remedy());
+    }
+    check_table("docs/reference/causes.md", &table);
+}
+
 fn scrape(state: &Path) -> String {
     let mut socket = UnixStream::connect(state.join("api.sock")).expect("the peer listens");
     socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("sent");

@@ -61,6 +61,11 @@ fn a_job_over_its_quota_says_so_wherever_it_is_awaited_or_listed() {
         if list.contains(quota) { Ok(list) } else { Err(list) }
     });
 
+    let brief = on_terminal(state, &format!("why {id}"));
+    assert!(brief.starts_with("pending: The job waits for the quota of tenant default"), "{brief}");
+    assert!(brief.contains("starling tenant set default") && !brief.contains("FITS"), "{brief}");
+    assert!(on_terminal(state, &format!("why {id} --wide")).contains("FITS"));
+
     let headings = |text: &str| text.lines().next().expect("headings").split_whitespace().count();
     let (fitted, wide) = (on_terminal(state, "jobs"), on_terminal(state, "job list --wide"));
     assert_eq!([headings(&piped), headings(&wide)], [12, 12]);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{ContactId, Epoch, Home, JobId, PeerName, Span, WallTime};
+use starling_model::cause::Explanation;
 use starling_model::spec::JobSpec;
 use starling_model::staging::Staging;
 use starling_model::tenant::LimitsPatch;
@@ -325,6 +326,33 @@ pub struct WhyReport {
     /// What clusters are fetching for the job while it queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<Staging>,
+}
+
+/// The report has no field for its causes, so they travel in `policy` as the name of a term without weight.
+const CAUSES_TERM: &str = "starling/causes=";
+
+impl WhyReport {
+    /// Attaches the causes, the deciding one first.
+    #[doc(hidden)]
+    pub fn set_causes(&mut self, causes: &[Explanation]) {
+        if !causes.is_empty()
+            && let Ok(json) = serde_json::to_string(causes)
+        {
+            self.policy.insert(format!("{CAUSES_TERM}{json}"), 0.0);
+        }
+    }
+
+    /// Detaches the causes.
+    #[doc(hidden)]
+    pub fn take_causes(&mut self) -> Vec<Explanation> {
+        let mut causes = Vec::new();
+        self.policy.retain(|term, _| {
+            let Some(json) = term.strip_prefix(CAUSES_TERM) else { return true };
+            causes = serde_json::from_str(json).unwrap_or_default();
+            false
+        });
+        causes
+    }
 }
 
 /// A peer's insides, for the surface and tests.

@@ -14,6 +14,7 @@ pub mod groups;
 mod index;
 pub(crate) mod racks;
 mod reason;
+mod reason_sentence;
 mod reason_text;
 mod requirements;
 #[cfg(test)]
@@ -101,7 +102,7 @@ pub fn explained(
             None => (None, [0.0; 6], None),
         };
         // Nobody knows how long a new machine takes.
-        let is_on_demand = |reason: &Reason| matches!(reason, Reason::Staging { text } if text == ON_DEMAND);
+        let is_on_demand = |reason: &Reason| reason.cause() == starling_model::cause::Cause::OnDemand;
         let estimate = estimate.filter(|_| !e.reasons.iter().any(is_on_demand));
         let terms = Term::ALL.iter().zip(terms).filter(|_| score.is_some());
         Candidate {

@@ -6,6 +6,7 @@
 mod apply;
 mod audit;
 mod backup;
+mod causes;
 mod checkpoint_advice;
 mod checkpoints;
 mod datasets;
@@ -43,6 +44,7 @@ use std::collections::BTreeMap;
 pub use apply::*;
 pub use audit::{AuditPage, PeerAuditEntry};
 pub use backup::*;
+pub use causes::{AttemptCause, WhyDetails};
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use datasets::*;
 pub use edit::{EditRequest, EditedJob};
@@ -694,7 +696,9 @@ pub struct WhyDocument {
 }
 
 impl From<WhyReport> for WhyDocument {
-    fn from(r: WhyReport) -> Self {
+    fn from(mut r: WhyReport) -> Self {
+        // They are no weights.
+        r.take_causes();
         Self {
             summary: r.summary,
             state: r.state,

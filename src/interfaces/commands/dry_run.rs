@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use axum::http::Method;
 use serde_json::{Value, json};
 use starling_client::client::json_body;
-use starling_client::documents::{ServiceChange, ServiceCheckBody, ServiceComparison, WhyDocument};
+use starling_client::documents::{ServiceChange, ServiceCheckBody, ServiceComparison, WhyDetails};
 use starling_model::spec_input::{Preview, parse_before_upload, parse_spec};
 use starling_os::say;
 use starling_serving::ServiceFile;
@@ -110,18 +110,23 @@ async fn placement(
     asking: &Asking,
     uploader: &mut Uploader<'_>,
     draft: Draft,
-) -> Result<(WhyDocument, Option<Uploaded>), Failure> {
+) -> Result<(WhyDetails, Option<Uploaded>), Failure> {
     let job = uploader.ready(draft).await?;
-    let awaited = parse_spec(&job.document).map(|parsed| parsed.after).unwrap_or_default();
+    let parsed = parse_spec(&job.document).ok();
+    let may_be_deferred = parsed.as_ref().is_some_and(|parsed| parsed.spec.requirements.start_by.is_some());
+    let awaited = parsed.map(|parsed| parsed.after).unwrap_or_default();
     let body = submit::payload(job.document);
-    let mut why: WhyDocument = asking.client.send(Method::POST, "/v1/jobs?dry_run=true", body).await?;
+    let mut why: WhyDetails = asking.client.send(Method::POST, "/v1/jobs?dry_run=true", body).await?;
     // The answer has no warnings, unlike that to a submission.
     for (text, _) in awaited {
         if let Ok(found) = FoundJob::newest(asking, &text).await {
             found.warn();
         }
     }
-    why::mention_ties(&mut why);
+    // Its summary may announce a wait for better electricity.
+    if !may_be_deferred {
+        why::mention_ties(&mut why);
+    }
     Ok((why, job.upload))
 }
 

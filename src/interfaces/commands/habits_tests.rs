@@ -188,8 +188,6 @@ fn a_dry_run_names_all_equally_good_clusters() {
     };
     assert!(summary("a is best", [1.0, 1.001, 2.0]).ends_with("any of 2 equally good clusters: a, b"));
     assert_eq!(summary("a is best", [1.0, 1.5, 1.5]), "a is best");
-    let waits = "the job would wait until 2030-06-01T20:00:00Z for cheaper or cleaner electricity at a";
-    assert_eq!(summary(waits, [1.0, 1.0, 1.0]), waits);
 }
 
 #[tokio::test]

@@ -6,10 +6,10 @@ use starling_base::{CompactSort, PeerName};
 use starling_client::client::escape;
 use starling_client::documents::*;
 use starling_client::limits::CLAIMS_MAX;
+use starling_model::cause::{Cause, remarks};
 use starling_model::spec::Run;
 use starling_model::spec_input::split_setup;
 use starling_model::staging::Staging;
-use starling_model::stop_cause::StopCause;
 use starling_model::{JobSpec, Outcome};
 
 use super::args::JobsArgs;
@@ -172,24 +172,31 @@ pub async fn show(asking: &Asking, id: &str) -> CommandResult {
         Err(error) => (None, Some(error)),
     };
     let more = usage.as_ref().map(|usage| super::samples::text(asking.style, usage)).unwrap_or_default();
-    let why = if asking.json { None } else { super::why::line(asking, &job).await };
+    let why = if asking.json { None } else { super::why::if_held_up(asking, &job).await };
     Ok(Reply::new(
         &super::samples::SampledJob { job: &job, usage, usage_error },
         job_text(asking, &job, why) + &more,
     ))
 }
 
-fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
+fn job_text(asking: &Asking, job: &JobDetails, why: Option<WhyDetails>) -> String {
     let style = asking.style;
     let now = wall_now().0;
     let age = |at: u64| format!("{} ago", brief(now.saturating_sub(at)));
     let homes: Vec<&str> = job.homes.iter().map(|h| h.as_str()).collect();
     let (word, summary) = (job.state_word(), naming_people(asking, &job.summary()));
-    let is_shortened = job.state == starling_model::JobState::Pending && terminal_width().is_some();
-    let summary = if is_shortened { super::why::short_reason(&summary) } else { summary };
-    let state = match summary.strip_prefix(word).filter(|_| job.is_paused()) {
-        Some(rest) => format!("{word}{rest}"),
-        None => format!("{word}: {}", after_state(word, &summary)),
+    let causes: Vec<_> = match &why {
+        Some(why) => why.causes().collect(),
+        None => job.cause.iter().collect(),
+    };
+    let is_brief = !causes.is_empty() && terminal_width().is_some();
+    let state = if is_brief && !job.no_majority && (!job.done || job.summary() == job.reason) {
+        word.to_owned()
+    } else if job.is_paused() && job.summary() == job.reason {
+        // The reason begins with that word.
+        summary
+    } else {
+        format!("{word}: {}", after_state(word, &summary))
     };
     let (nodes, gpus) = match &job.groups[..] {
         [] => (u64::from(job.nodes), job.gpu_amount()),
@@ -205,12 +212,19 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
         ("tenant", plain(&job.tenant)),
         ("user", naming_people(asking, job.submitted_by.as_deref().unwrap_or("-"))),
         ("state", state),
+    ];
+    rows.extend(super::why::cause_rows(asking, causes));
+    rows.extend([
         ("needs", format!("{}, {} {models}", count(nodes, "node"), count(gpus, "GPU"))),
         ("submitted", age(job.submitted_at_ms)),
         ("number", job.id.number().to_string()),
-    ];
+    ]);
     rows.extend(terminal_width().is_none().then(|| ("recorded at", homes.join(", "))));
-    rows.extend(why.map(|why| ("why", why)));
+    if let Some(why) = &why
+        && !is_brief
+    {
+        rows.push((if why.cause.is_some() { "details" } else { "why" }, plain(&why.summary)));
+    }
     let options = job.options.clone().unwrap_or_default();
     if !job.groups.is_empty() && options.groups.values().any(|own| own.run.is_some() || own.image.is_some()) {
         rows.push(("command", format!("differs by group; see `starling job show {}.GROUP`", job.id.short())));
@@ -259,7 +273,7 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     }));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));
     rows.extend(job.expiry_words().map(|expiry| ("expires", expiry)));
-    let canceller = job.cancelled_by.as_ref().filter(|_| !job.reason.starts_with("cancelled by "));
+    let canceller = job.cancelled_by.as_ref().filter(|_| remarks::canceller(&job.reason).is_none());
     rows.extend(canceller.map(|by| ("cancel", format!("requested by {}", naming_people(asking, by)))));
     rows.extend(
         job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (attempt {})", plain(&c.uri), c.epoch))),
@@ -284,6 +298,7 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     }
     rows.extend(job.files.iter().flat_map(file_rows));
     rows.extend(unsaid_problem(job).map(|why| ("incomplete", why)));
+    rows.extend(unsaid_remarks(job).map(|remark| ("warning", remark)));
     rows.extend(lost_outputs_remedy(job).or_else(|| resume::hint(job)).map(|hint| ("next", hint)));
     let mut text = String::new();
     for (key, value) in &rows {
@@ -317,6 +332,12 @@ fn command_rows(spec: &JobSpec) -> Vec<(&'static str, String)> {
 pub fn unsaid_problem(job: &JobDetails) -> Option<String> {
     let note = job.files.as_ref().and_then(|files| files.outputs_note.as_deref()).unwrap_or_default();
     job.result_problem.as_deref().filter(|why| !note.contains(why)).map(plain)
+}
+
+/// The warnings about a job's result that the note on its outputs does not have.
+pub fn unsaid_remarks(job: &JobDetails) -> impl Iterator<Item = String> {
+    let note = job.files.as_ref().and_then(|files| files.outputs_note.as_deref()).unwrap_or_default();
+    job.result_remarks.iter().filter(move |remark| !note.contains(*remark)).map(|remark| plain(remark))
 }
 
 /// A job's code, outputs and stored logs, with their copies.
@@ -368,9 +389,8 @@ fn attempt_row(a: &AttemptDocument, is_paused: bool, now: u64) -> [String; 5] {
     let mut remarks = a.remarks();
     // Beside an outcome, a note on how the attempt began would read as its consequence.
     let is_past = a.outcome.is_some() && terminal_width().is_some();
-    if let Some(note) = a.note.as_deref().filter(|note| is_past && note.contains(super::why::FRESH_START)) {
-        let past = note.replace(super::why::FRESH_START, "it began afresh");
-        remarks = remarks.replacen(note, &format!("at this attempt's start: {past}"), 1);
+    if let Some(note) = a.note.as_deref().filter(|_| is_past) {
+        remarks = remarks.replacen(note, &remarks::beside_outcome(note), 1);
     }
     [
         a.epoch.to_string(),
@@ -387,7 +407,7 @@ fn outcome_text(outcome: &Outcome) -> String {
         Outcome::Signaled(signal) => format!("signal {signal}"),
         Outcome::TimedOut => "reached its time limit".into(),
         Outcome::Cancelled => "cancelled".into(),
-        Outcome::Stopped(why) if StopCause::of(why) == StopCause::Move => plain(why),
+        Outcome::Stopped(why) if Cause::of_stop(why) == Cause::Moved => plain(why),
         Outcome::Stopped(why) => format!("stopped: {}", plain(why)),
         Outcome::Lost => "contact lost".into(),
         Outcome::Refused(why) => format!("returned by the cluster: {}", plain(why)),

@@ -65,9 +65,10 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
 /// `starling move ID [CLUSTER]`
 pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> CommandResult {
     let path = format!("/v1/jobs/{}/move", names::latest_to_change(asking, id, "Move").await?.id);
-    let to = cluster.map_or_else(|| json!({}), |cluster| json!({ "to": cluster }));
+    let to = cluster.as_ref().map_or_else(|| json!({}), |cluster| json!({ "to": cluster }));
     let job: JobDetails = asking.client.send(Method::POST, &path, json_body(&to)).await?;
-    if job.reason.ends_with("was called off") {
+    // A move to where the job is calls off the earlier one.
+    if cluster.is_some() && job.cluster == cluster {
         return Ok(said(asking, &job));
     }
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {

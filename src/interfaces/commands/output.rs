@@ -119,7 +119,7 @@ pub fn object_name(name: &str) -> String {
 
 /// A job's reason as it reads after its state and a colon.
 pub fn after_state(state: &str, reason: &str) -> String {
-    match reason.strip_prefix("cancelled by ").filter(|_| state == "cancelled") {
+    match starling_model::cause::remarks::canceller(reason).filter(|_| state == "cancelled") {
         Some(who) => format!("requested by {who}"),
         None => reason.to_owned(),
     }

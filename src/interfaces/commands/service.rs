@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_client::client::{ClientFailure, escape, json_body};
 use starling_client::documents::{
     ServiceApplied, ServiceChange, ServiceDetails, ServiceDocument, ServiceKeyDocument, ServiceKeyRequest,
-    ServiceList, ServiceState, WhyDocument,
+    ServiceList, ServiceState, WhyDetails,
 };
 use starling_model::spec_input::with_keys;
 use starling_os::say;
@@ -193,10 +193,15 @@ pub async fn status(asking: &Asking, name: &str) -> CommandResult {
     let newest =
         replicas.filter_map(|replica| Some((replica.number, replica.job?))).max_by_key(|(number, _)| *number);
     if let Some((replica, job)) = newest.filter(|_| details.service.state != ServiceState::Ready)
-        && let Ok(why) = asking.client.get::<WhyDocument>(&format!("/v1/jobs/{job}/why")).await
+        && let Ok(why) = asking.client.get::<WhyDetails>(&format!("/v1/jobs/{job}/why")).await
         && why.state == Some(starling_model::JobState::Pending)
     {
-        reply.text += &format!("\nreplica {replica} is {}\n", plain(&why.summary));
+        reply.text += &match why.cause.as_ref().filter(|_| super::output::terminal_width().is_some()) {
+            Some(cause) => {
+                format!("\nReplica {replica} is pending. {} {}\n", plain(&cause.text), plain(&cause.remedy))
+            }
+            None => format!("\nreplica {replica} is {}\n", plain(&why.summary)),
+        };
         reply.document["waiting"] = json!(why.summary);
     }
     Ok(reply)

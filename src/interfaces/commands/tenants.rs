@@ -333,8 +333,8 @@ fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>, idl
             line("kept", kept.join(" "));
         }
     }
-    let mut table = Table::new(style, &["CLUSTER", "SHARE", "USED", "RECORDED SHARE", "NOTE"])
-        .optional(&["RECORDED SHARE"]);
+    let mut table =
+        Table::new(style, &["CLUSTER", "ALLOTMENT", "USED", "RECORDED", "NOTE"]).optional(&["RECORDED"]);
     let told =
         |cluster: &PeerName| t.shares.iter().find(|s| s.cluster == *cluster).map_or(0, |s| s.held.gpus);
     for c in &t.clusters {

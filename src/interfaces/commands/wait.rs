@@ -6,14 +6,15 @@ use axum::http::Method;
 use serde_json::json;
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{JobDetails, JobDetailsList, JobDocument, OutputsState, WaitDetails};
+use starling_model::cause::Cause;
 use starling_model::spec_input::split_setup;
 use starling_model::{JobState, Outcome};
 use starling_os::say;
 use tokio::time::Instant;
 
 use super::args::WaitArgs;
-use super::jobs::unsaid_problem;
-use super::output::{after_state, naming_people};
+use super::jobs::{unsaid_problem, unsaid_remarks};
+use super::output::{after_state, naming_people, terminal_width};
 use super::waiting::{FIRST_AFTER, Narrator};
 use super::{Asking, CommandResult, Failure, Reply, exit, interrupt, names, plain, resume};
 
@@ -51,13 +52,9 @@ pub async fn wait_after(asking: &Asking, args: WaitArgs, is_output_shown: bool) 
             text.push_str(&format!("timed out after {waited}; still waiting for {}\n", left.join(", ")));
             return Ok(Reply::new(&json!({ "jobs": jobs, "waiting": left }), text).with_code(exit::UNKNOWN));
         };
-        text.push_str(&format!(
-            "{} {}: {}\n",
-            job.id.short(),
-            asking.style.state(job.state_word()),
-            naming_people(asking, &after_state(job.state_word(), &job.reason))
-        ));
+        text.push_str(&end_text(asking, &job));
         text.extend(unsaid_problem(&job).map(|why| format!("  incomplete: {why}\n")));
+        text.extend(unsaid_remarks(&job).map(|remark| format!("  warning: {remark}\n")));
         text.push_str(&outputs_text(&job));
         text.extend(kept_text(&job));
         let index = failed_index(asking, &job).await;
@@ -77,6 +74,24 @@ pub async fn wait_after(asking: &Asking, args: WaitArgs, is_output_shown: bool) 
         jobs.push(job);
     }
     Ok(Reply::new(&json!({ "jobs": jobs, "waiting": [] }), text).with_code(code))
+}
+
+/// How the job has ended, and what to do about that. A pipe gets the record's reason, which scripts compare.
+fn end_text(asking: &Asking, job: &JobDetails) -> String {
+    let how = match &job.cause {
+        Some(cause) if terminal_width().is_some() => cause.text.clone(),
+        _ => after_state(job.state_word(), &job.reason),
+    };
+    let state = asking.style.state(job.state_word());
+    let mut text = format!("{} {state}: {}\n", job.id.short(), naming_people(asking, &how));
+    // `failure_hint` and `resume::hint` have the advice for these.
+    let has_hint = [Cause::ExitCode, Cause::Signal, Cause::Cancelled, Cause::PartFailed];
+    if let Some(cause) = &job.cause
+        && !has_hint.iter().any(|other| cause.is(*other))
+    {
+        text += &format!("  {}\n", plain(&cause.remedy));
+    }
+    text
 }
 
 /// The job once it has ended and its outputs are durable; none when the deadline came first. A peer that goes away for a moment

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use starling_client::client::ClientFailure;
-use starling_client::documents::{JobDetails, WhyDocument, wall_now};
+use starling_client::documents::{JobDetails, WhyDetails, wall_now};
 use starling_model::JobState;
 use starling_model::staging::PartState;
 use tokio::time::Instant;
@@ -54,8 +54,8 @@ pub async fn watch(asking: &Asking, args: WatchArgs) -> CommandResult {
         let waits = seen.job.state == JobState::Pending && seen.trouble.is_none();
         if waits && why_at.is_none_or(|at| at.elapsed() >= WHY_EVERY) {
             why_at = Some(Instant::now());
-            let why = asking.client.get::<WhyDocument>(&format!("{path}/why")).await;
-            seen.why = why.ok().map(|w| w.summary);
+            let why = asking.client.get::<WhyDetails>(&format!("{path}/why")).await;
+            seen.why = why.ok().map(|why| why.cause.map_or(why.why.summary, |cause| cause.text));
         }
         if !waits {
             (seen.why, why_at) = (None, None);
@@ -142,7 +142,7 @@ fn sentence(job: &JobDetails, why: Option<&str>, now: u64) -> String {
         Some(at) => {
             format!("{}, after {}", plain(&job.reason), brief(at.saturating_sub(job.submitted_at_ms)))
         }
-        None => format!("{}, {age}", plain(why.unwrap_or(&job.reason))),
+        None => format!("{}, {age}", plain(why.unwrap_or(&job.reason)).trim_end_matches('.')),
     }
 }
 

@@ -1,9 +1,10 @@
-//! `starling why`, and the output of a dry run: each cluster with the reasons for and against running a job there.
+//! `starling why`, and the output of a dry run: the deciding cause, and each cluster's reasons for and against a job.
 
 use starling_base::Bytes;
 use starling_client::client::escape;
 use starling_client::documents::*;
-use starling_model::energy::WOULD_WAIT;
+use starling_model::JobState;
+use starling_model::cause::{Cause, Explanation};
 
 use super::jobs::staging_lines;
 use super::output::{Table, brief, count, hanging, naming_people, plain, terminal_width};
@@ -15,12 +16,10 @@ const TIE: f64 = 0.005;
 const TIES_NAMED: usize = 8;
 /// `starling job` waits no longer than this for the reason.
 const LINE_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
-/// Part of the supervisor's note on an attempt that found no checkpoint.
-pub const FRESH_START: &str = "this attempt starts from the beginning";
 
 /// `starling why ID`
 pub async fn why(asking: &Asking, id: &str) -> CommandResult {
-    let mut why: WhyDocument = asking.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
+    let mut why: WhyDetails = asking.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
     if why.state.is_some_and(|state| state.is_final()) {
         let latest = super::resume::latest(asking, id).await?;
         if latest.resumes.is_some() {
@@ -31,30 +30,48 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
 }
 
 /// The explanation, if it comes soon.
-pub async fn ask(asking: &Asking, job: &JobDocument) -> Option<WhyDocument> {
+pub async fn ask(asking: &Asking, job: &JobDocument) -> Option<WhyDetails> {
     let path = format!("/v1/jobs/{}/why", job.id);
     tokio::time::timeout(LINE_WITHIN, asking.client.get(&path)).await.ok()?.ok()
 }
 
-/// A line that says why a pending job waits, or that a placed job's cluster is silent, if that can be found out.
-pub async fn line(asking: &Asking, job: &JobDocument) -> Option<String> {
-    if job.state != starling_model::JobState::Pending {
-        let name = job.cluster.as_ref().filter(|_| !job.done)?;
-        let list: ClusterList =
-            tokio::time::timeout(LINE_WITHIN, asking.client.get("/v1/clusters")).await.ok()?.ok()?;
-        list.clusters.iter().find(|cluster| cluster.name == *name && cluster.liveness != "alive")?;
+/// The explanation of a job that waits, is to move or has a silent cluster, if that can be found out.
+pub async fn if_held_up(asking: &Asking, job: &JobDetails) -> Option<WhyDetails> {
+    if job.state == JobState::Pending {
+        return ask(asking, job).await;
     }
+    job.cluster.as_ref().filter(|_| !job.done)?;
     let why = ask(asking, job).await?;
-    if starling_model::pause::is_reason(&job.reason) {
-        // The state's line has the reason already.
-        return Some(plain(why.summary.strip_prefix(&job.reason)?.strip_prefix("; ")?));
+    if why.cause.is_some() {
+        return Some(why);
     }
-    let Some(rest) = why.summary.strip_prefix("pending") else { return Some(plain(&why.summary)) };
-    Some(plain(rest.strip_prefix(&format!(" ({})", job.reason)).unwrap_or(rest).strip_prefix(": ")?))
+    // An older peer gives no cause.
+    let list: ClusterList =
+        tokio::time::timeout(LINE_WITHIN, asking.client.get("/v1/clusters")).await.ok()?.ok()?;
+    list.clusters
+        .iter()
+        .find(|cluster| Some(&cluster.name) == job.cluster.as_ref() && cluster.liveness != "alive")?;
+    Some(why)
+}
+
+/// Each cause with its remedy as the rows of a table of facts. A remedy that two causes share is said once.
+pub fn cause_rows<'a>(
+    asking: &Asking,
+    causes: impl IntoIterator<Item = &'a Explanation>,
+) -> Vec<(&'static str, String)> {
+    let mut rows = Vec::new();
+    for cause in causes {
+        rows.push((if rows.is_empty() { "why" } else { "also" }, naming_people(asking, &cause.text)));
+        let remedy = ("next", plain(&cause.remedy));
+        if !rows.contains(&remedy) {
+            rows.push(remedy);
+        }
+    }
+    rows
 }
 
 /// Makes the summary of a dry run name all of the best clusters if there are several, because the job's id decides
-/// among those. A summary that announces a wait for better electricity stays.
+/// among those.
 pub fn mention_ties(why: &mut WhyDocument) {
     let best =
         why.clusters.first().filter(|best| best.fits_ever && why.refused.is_none() && why.groups.is_none());
@@ -65,7 +82,7 @@ pub fn mention_ties(why: &mut WhyDocument) {
             && other.score.is_some_and(|s| (s - score).abs() < TIE)
     };
     let names: Vec<&str> = why.clusters.iter().filter(as_good).map(|other| other.cluster.as_str()).collect();
-    if names.len() > 1 && !why.summary.starts_with(WOULD_WAIT) {
+    if names.len() > 1 {
         let verb = if best.fits_now { "could start now" } else { "would have to wait, and could then start" };
         let more = if names.len() > TIES_NAMED { ", …" } else { "" };
         let named = names[..names.len().min(TIES_NAMED)].join(", ");
@@ -74,40 +91,39 @@ pub fn mention_ties(why: &mut WhyDocument) {
     }
 }
 
-/// A pending job's reason for people: with short ids, and without the note on how its last attempt began.
-pub fn short_reason(reason: &str) -> String {
-    let note = reason.rsplit_once(" (").filter(|(_, note)| note.contains(FRESH_START) && note.ends_with(')'));
-    let short =
-        |word: &str| word.parse::<starling_base::JobId>().map_or_else(|_| word.to_owned(), |id| id.short());
-    note.map_or(reason, |(before, _)| before).split(' ').map(short).collect::<Vec<_>>().join(" ")
+/// The state, the causes and their remedies, which is all that a terminal shows without `--wide`.
+fn causes_text(asking: &Asking, why: &WhyDetails, state: JobState) -> String {
+    let word = if why.is(Cause::Paused) { "paused" } else { state.as_str() };
+    let mut lead = format!("{}: ", asking.style.state(word));
+    let indent = " ".repeat(console::measure_text_width(&lead));
+    let mut text = String::new();
+    for (_, line) in cause_rows(asking, why.causes()) {
+        text += &hanging(&std::mem::replace(&mut lead, indent.clone()), &line);
+    }
+    if !state.is_final() {
+        text += &asking.style.dim("--wide shows each cluster's details");
+        text.push('\n');
+    }
+    text
 }
 
-/// The two parts of `(REASON): EXPLANATION`. Each may have brackets of its own.
-fn split_reason(summary: &str) -> Option<(&str, &str)> {
-    let inner = summary.strip_prefix('(')?;
-    let is_balanced = |text: &str| text.matches('(').count() == text.matches(')').count();
-    let (end, _) = inner.match_indices("): ").find(|(at, _)| is_balanced(&inner[..*at]))?;
-    Some((&inner[..end], &inner[end + "): ".len()..]))
-}
-
-/// Each cluster with its reasons. `margin` is the number of columns that the caller puts before each line.
-pub fn why_text(asking: &Asking, why: &WhyDocument, margin: usize) -> String {
+/// The explanation for people. A pipe, `--wide` and a dry run get each cluster with its reasons, and so does the answer
+/// of an older peer. `margin` is the number of columns that the caller puts before each line.
+pub fn why_text(asking: &Asking, why: &WhyDetails, margin: usize) -> String {
+    if let Some(state) = why.state
+        && why.cause.is_some()
+        && terminal_width().is_some()
+    {
+        return causes_text(asking, why, state);
+    }
     let style = asking.style;
-    let state = why.state.filter(|_| !starling_model::pause::is_reason(&why.summary));
-    let state = state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
-    // The summary of an ended or pending job begins with its state.
-    let rest = why.state.and_then(|s| why.summary.strip_prefix(s.as_str()));
-    let summary = rest.and_then(|rest| {
-        rest.strip_prefix(": ").or(rest.strip_prefix(" (waits for a cluster): ")).or(rest.strip_prefix(' '))
-    });
-    let summary = naming_people(asking, summary.unwrap_or(&why.summary));
-    let mut text = match split_reason(&summary).filter(|_| terminal_width().is_some()) {
-        Some((reason, rest)) => {
-            let indent = " ".repeat(console::measure_text_width(&state));
-            hanging(&state, &short_reason(reason)) + &hanging(&indent, rest)
-        }
-        None => format!("{state}{summary}\n"),
-    };
+    // Any other summary begins with its state.
+    let runs = why.state == Some(JobState::Running) && !why.is(Cause::Paused);
+    let state = if runs { format!("{}: ", style.state("running")) } else { String::new() };
+    let mut text = format!("{state}{}\n", naming_people(asking, &why.summary));
+    for (title, line) in cause_rows(asking, why.causes()) {
+        text += &format!("{} {line}\n", style.dim(&format!("{title}:")));
+    }
     // An ended job starts nowhere.
     if why.state.is_some_and(|state| state.is_final()) {
         return text;
@@ -196,18 +212,4 @@ fn groups_text(style: super::output::Style, groups: Option<&GroupsDocument>) -> 
         "this is the cheapest placement found; the search was not exhaustive\n"
     });
     text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_preempted_job_says_what_happened_apart_from_why_it_waits() {
-        let stopped = "stopped at a (preempted); runs again from the beginning";
-        let summary = format!("({stopped} (no checkpoint was restored, so {FRESH_START})): it waits (a): b");
-        let (reason, rest) = split_reason(&summary).expect("two parts");
-        assert_eq!((short_reason(reason).as_str(), rest), (stopped, "it waits (a): b"));
-        assert_eq!(short_reason("stopped at a (preempted)"), "stopped at a (preempted)");
-    }
 }

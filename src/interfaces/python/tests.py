@@ -63,6 +63,7 @@ class PackageTests(unittest.TestCase):
         )
         first = self.mesh.run([sys.executable, "train.py"], checkpoint="auto", env=IMPORTS, retries=0)
         self.assertEqual(self.fails("job_failed", first.wait, kind=JobFailed).document["id"], first.id)
+        self.assertEqual(first.status().cause, "exit-code")
         self.assertIn("committed 1.1", list(first.logs()))
         second = first.resume([sys.executable, "-u", "train.py"], max_runtime="1h", env={"BATCH": 16})
         self.assertEqual(second.wait().state, "succeeded")

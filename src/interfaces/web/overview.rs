@@ -108,7 +108,7 @@ pub(super) fn models(list: &ClusterList) -> Markup {
         ("Used", "n"),
         ("Reserved", "n"),
         ("Free", "n"),
-        ("Out of use", "n"),
+        ("Unavailable", "n"),
         ("Total", "n"),
     ];
     let rows = html! {

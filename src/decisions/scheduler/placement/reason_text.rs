@@ -12,7 +12,7 @@ use starling_model::timestamp::to_rfc3339;
 use super::Reason;
 
 /// Models in words: `A100-80G or H100`, `GPU` where any will do.
-fn models(list: &[String]) -> String {
+pub(super) fn models(list: &[String]) -> String {
     // A maker's name stands for its models.
     let is_implied = |model: &str| {
         !gpu::is_maker(model) && list.iter().any(|name| gpu::is_maker(name) && gpu::matches(name, model))

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use starling_model::cause::Cause;
 use starling_model::drivers::Version;
 use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::pod::Access;
@@ -50,14 +51,14 @@ pub enum Unmet {
 }
 
 impl Unmet {
-    pub(super) fn code(&self) -> &'static str {
+    pub(super) fn cause(&self) -> Cause {
         match self {
-            Self::Volume { .. } => "volume",
-            Self::Driver { cuda: false, .. } => "driver",
-            Self::Driver { cuda: true, .. } => "cuda",
-            Self::Kubernetes => "kubernetes",
-            Self::PodAccess { .. } => "pod-access",
-            Self::GpuShare { .. } => "gpu-share",
+            Self::Volume { .. } => Cause::Volume,
+            Self::Driver { cuda: false, .. } => Cause::Driver,
+            Self::Driver { cuda: true, .. } => Cause::Cuda,
+            Self::Kubernetes => Cause::Kubernetes,
+            Self::PodAccess { .. } => Cause::PodAccess,
+            Self::GpuShare { .. } => Cause::GpuShare,
         }
     }
 }

@@ -6,6 +6,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, WallTime};
+use starling_model::cause::{Cause, Explanation};
 use starling_model::files::{ResultStatus, Tree};
 use starling_model::options::JobOptions;
 use starling_model::report::{Liveness, View};
@@ -13,7 +14,7 @@ use starling_model::retention::Retention;
 use starling_model::timestamp::to_rfc3339;
 use starling_model::{JobRecord, JobState, reserved};
 
-use super::{JobDocument, JobList, OutputsState};
+use super::{AttemptCause, JobDocument, JobList, OutputsState};
 
 /// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -29,6 +30,9 @@ pub struct JobDetails {
     /// Why the result is incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result_problem: Option<String>,
+    /// What may be missing or damaged without making the result incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub result_remarks: Vec<String>,
     /// The ended job that this one continues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumes: Option<JobId>,
@@ -52,6 +56,14 @@ pub struct JobDetails {
     /// The service whose replica it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
+    /// Why the job waits, is paused or has not succeeded. Older peers omit it, and so may a waiting job in a list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub cause: Option<Explanation>,
+    /// The cause of each attempt that has ended without success. Lists omit them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[doc(hidden)]
+    pub attempt_causes: Vec<AttemptCause>,
 }
 
 /// The state of an ended job's result.
@@ -101,13 +113,23 @@ impl JobDetails {
             (record.resumed_as(), (record.retention() == Retention::Kept).then_some(true));
         let secrets = record.spec.secrets.clone();
         let service = record.spec.requirements.replica.as_ref().map(|replica| replica.service.clone());
+        let mut attempt_causes = Vec::new();
+        if job.spec.is_some() {
+            for attempt in record.attempts.iter() {
+                let cause = Explanation::of_attempt(record, attempt);
+                attempt_causes.extend(cause.map(|cause| AttemptCause { epoch: attempt.epoch.0, cause }));
+            }
+        }
         Self {
             job,
+            cause: Explanation::of_record(record),
+            attempt_causes,
             secrets,
             service,
             options,
             result,
             result_problem,
+            result_remarks: record.result_remarks(),
             resumes,
             resumed_as,
             expires_at_ms: None,
@@ -167,7 +189,11 @@ impl JobDetails {
     /// Whether its attempt has outlived its lease, and is paused unless it is lost.
     #[doc(hidden)]
     pub fn is_paused(&self) -> bool {
-        !self.done && starling_model::pause::is_reason(&self.reason)
+        match &self.cause {
+            Some(cause) => cause.is(Cause::Paused),
+            // Older peers give only the sentence.
+            None => !self.done && starling_model::pause::is_reason(&self.reason),
+        }
     }
 
     /// Its state for people: a success whose result has gaps is `incomplete`, and an attempt without a lease is `paused`.

@@ -28,7 +28,7 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 /// Without the binary, it exits as a version that lacks the flag does.
 const SCRIPT: &str =
     r#"[ -n "$STARLING_BIN" ] || exit 2; exec "$STARLING_BIN" doctor --probe "$DOCTOR_PROBE""#;
-pub const WHEN_FREE: &str = "Run it again when the cluster and your quota have room. `starling node list` names the nodes that are out of use.";
+pub const WHEN_FREE: &str = "Run it again when the cluster and your quota have room. `starling node list` names the nodes that are unavailable.";
 
 /// What a job asks for.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -11,7 +11,7 @@ use russh::client::Msg;
 use russh::{Channel, ChannelMsg};
 use serde_json::Value;
 use starling_base::JobId;
-use starling_client::documents::JobDocument;
+use starling_client::documents::JobDetails;
 use starling_model::JobState;
 use starling_os::say;
 use tokio::time::{Instant, sleep};
@@ -141,7 +141,7 @@ async fn enter_when_running(asking: &Asking, id: JobId) -> Result<(SshConnection
     let (mut pause, mut said, mut last_queued) = (Duration::from_millis(50), String::new(), Instant::now());
     let mut narrator = crate::waiting::Narrator::new();
     loop {
-        let tried = match asking.client.get::<JobDocument>(&format!("/v1/jobs/{id}")).await {
+        let tried = match asking.client.get::<JobDetails>(&format!("/v1/jobs/{id}")).await {
             Ok(job) if job.done => {
                 let message =
                     format!("job {} has ended ({}): {}", id.short(), job.state.as_str(), job.reason);

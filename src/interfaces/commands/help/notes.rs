@@ -19,7 +19,8 @@ pub const NOTES: &[(&str, &str)] = &[
         as `incomplete`, and one that waits for its absent peer as `paused`."),
     ("logs", "For an array, it prints the logs of the first 100 jobs. On a terminal, only the escape \
         sequences for colours and progress bars take effect."),
-    ("why", "For an ended job, it says how it ended and what is missing from its result. It explains a \
+    ("why", "On a terminal, `--wide` adds each cluster's details. \
+        For an ended job, it says how it ended and what is missing from its result. It explains a \
         service if no job has that name."),
     ("wait", "It also waits for exports. It exits with 1 if a job failed or was cancelled, and with 7 if it \
         succeeded with an incomplete result."),

@@ -26,7 +26,7 @@ const HELP: &[(&str, &str)] = &[
     ("/", "filter the rows by text; esc clears the filter"),
     ("q, esc", "quit"),
     ("", ""),
-    ("GPUS", "# used  + reserved  . free  x unreachable"),
+    ("GPUS", "# used  + reserved  . free  x unavailable"),
     ("USE", "measured GPU utilisation; - if it is unknown"),
     ("SEEN", "time since the cluster last reported"),
     ("P99 MS", "time to first byte at the slowest entry cluster"),

@@ -344,7 +344,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
         ("STATE", Cells(9)),
         ("CLUSTER", Cells(11)),
         ("GPUS", Cells(4)),
-        ("TRY", Cells(3)),
+        ("ATTEMPT", Cells(7)),
         ("AGE", Cells(5)),
         ("REASON", Share(3)),
     ];
@@ -369,7 +369,8 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             "failed" => 3.0,
             _ => 4.0,
         };
-        let detail = format!("{} {}: {}", j.id, j.state_word(), plain(&j.reason));
+        let why = j.cause.as_ref().map_or(&j.reason, |cause| &cause.text);
+        let detail = format!("{} {}: {}", j.id, j.state_word(), plain(why));
         let order = vec![-(j.submitted_at_ms as f64), first, -j.gpu_amount(), -(j.epoch as f64)];
         (Row { key: j.id.to_string(), cells, detail }, order)
     });

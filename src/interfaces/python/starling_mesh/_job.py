@@ -37,6 +37,12 @@ class Status:
     reason: str
     document: Document = field(repr=False)
 
+    @property
+    def cause(self) -> str | None:
+        """The stable code of why the job waits, is paused or has not succeeded. Older peers give none."""
+        cause = self.document.get("cause")
+        return str(cause["code"]) if cause else None
+
 
 def _status(job: Document) -> Status:
     return Status(job["id"], job["state"], job["done"], job["reason"], job)
@@ -85,6 +91,8 @@ class Job:
         job = _status(document["jobs"][0])
         if check and job.state != "succeeded":
             message, hint = f"job {job.id} {job.state}: {job.reason}", f"see `starling logs {job.id}`"
+            if cause := job.document.get("cause"):
+                message, hint = f"job {job.id} {job.state}: {cause['text']}", cause["remedy"]
             raise JobFailed(f"job_{job.state}", message, hint, document=job.document)
         if check and code:
             message = f"the result of job {job.id} is incomplete or was not exported: {job.reason}"

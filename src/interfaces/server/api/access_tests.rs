@@ -339,6 +339,24 @@ fn keep_log(fake: &Fake) -> (EventLog, tempfile::TempDir) {
 }
 
 #[tokio::test]
+async fn a_cause_does_not_reveal_the_tenant_of_a_reservation() {
+    use starling_model::cause::{Cause, Explanation};
+    use starling_protocol::{ClientRequest, ClientResponse};
+    let fake = Fake::new("a");
+    let job = put(&fake, "vision");
+    let record = fake.state.lock().expect("state").records[&job].clone();
+    let api = Api::new(fake, Watched::default());
+    let Ok(ClientResponse::Why(mut why)) = api.handle.call(ClientRequest::Why { job }).await else { panic!() };
+    let text = reserved_words(8, "speech", WallTime(0), WallTime(9_000));
+    why.set_causes(&[Explanation::new(Cause::Reserved, &record, text)]);
+    let mut request = axum::http::Extensions::new();
+    request.insert(user("ada", Role::Viewer, "vision"));
+    let viewer = api.with_access(super::access::Access::of_request(&api, &request));
+    let Ok(ClientResponse::Why(mut why)) = viewer.visible_part(ClientResponse::Why(why)) else { panic!() };
+    assert!(why.take_causes()[0].text.starts_with("8 GPUs are reserved for another tenant from"));
+}
+
+#[tokio::test]
 async fn a_job_that_waits_for_a_reservation_does_not_reveal_its_tenant() {
     use futures::StreamExt;
     let fake = Fake::new("a");

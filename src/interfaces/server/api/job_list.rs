@@ -58,8 +58,12 @@ impl ListQuery {
             }
         }
         let states = self.state.as_deref().map(resolve::states).transpose()?.unwrap_or_else(BTreeSet::new);
-        let moment =
-            |field, text: &Option<String>| text.as_ref().map(|t| input::moment(field, t)).transpose();
+        let moment = |field, text: &Option<String>| {
+            let read = text.as_ref().map(|text| input::moment(field, text)).transpose();
+            read.map_err(|error| {
+                error.with_hint("write a date; `starling jobs` also takes an age, such as 1d")
+            })
+        };
         let array = self.array.as_deref().map(str::parse).transpose();
         let array = array.map_err(|_| ApiError::BadRequest("array: not a job id".into()))?;
         Ok(JobFilter {

@@ -264,8 +264,9 @@ pub async fn get(State(api): State<Api>, id: Segment, Q(query): Q<GetQuery>) -> 
             Err(error) => return Err(super::listing::explain_timeout(&api, error).await),
         },
     };
-    let staging = staging(&api, &record).await;
     let mut document = download::shown(&api, &record).await;
+    let (staging, ()) =
+        tokio::join!(staging(&api, &record), Box::pin(super::causes::complete(&api, &record, &mut document)));
     // A majority has just answered, whatever the view says.
     (document.staging, document.no_majority) = (staging, false);
     if let Some(text) =
@@ -287,7 +288,7 @@ async fn read_record(api: &Api, job: JobId) -> ApiResult<JobRecord> {
 pub async fn staging(api: &Api, record: &JobRecord) -> Option<Staging> {
     if record.state == JobState::Pending && Needs::of(&record.spec).is_some() {
         let why = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), of_job(api, record)).await;
-        return Some(why.ok()?.ok()?.staging?.bounded());
+        return Some(why.ok()?.ok()?.why.staging?.bounded());
     }
     attempt_staging(api, record).await
 }
@@ -309,11 +310,14 @@ pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRe
 }
 
 /// `GET /v1/jobs/{id}/why`
-pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
+pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDetails>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = read_record(&api, job).await?;
     let mut document = of_job(&api, &record).await?;
-    document.staging = attempt_staging(&api, &record).await.or(document.staging);
+    if let Some(staging) = attempt_staging(&api, &record).await {
+        super::causes::note_staging(&record, &staging, &mut document);
+        document.staging = Some(staging);
+    }
     Ok(Json(document))
 }
 
@@ -356,7 +360,14 @@ pub async fn wait(
     // Events hurry it up; the register is asked anyway, ever more seldom, since events may be lost.
     let (mut pause, mut copying) = (Duration::from_millis(250), false);
     loop {
-        let look = async { download::awaited(&api, &resolve::get(&api, job).await?).await };
+        let look = async {
+            let record = resolve::get(&api, job).await?;
+            let mut document = download::awaited(&api, &record).await?;
+            if document.done {
+                Box::pin(super::causes::complete(&api, &record, &mut document)).await;
+            }
+            Ok::<_, ApiError>(document)
+        };
         let document = match look.await {
             Ok(document) => document,
             // Too few homes answer just now: that may pass while we wait.

@@ -5,16 +5,15 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use starling_base::{JobId, lock};
-use starling_client::documents::{JobDetails, JobDetailsList, WhyDocument, wall_now};
+use starling_client::documents::{JobDetails, JobDetailsList, WhyDetails, wall_now};
 use starling_model::JobState;
 use starling_model::access::Principal;
+use starling_model::cause::{Cause, Explanation};
 use starling_protocol::api::JobFilter;
 use tokio::time::{Instant, timeout};
 
 use super::{Api, ApiResult, resolve, why};
 
-/// What a new record gives as its reason.
-const UNSPECIFIC: &str = "waits for a cluster";
 /// Each explanation costs the job's coordinator a ranking of the clusters.
 const EXPLAINED_MAX: usize = 20;
 /// A younger job is still being offered to the clusters.
@@ -30,8 +29,17 @@ pub struct Cache(Mutex<BTreeMap<JobId, Cached>>);
 
 struct Cached {
     caller: Principal,
+    /// The version of the job's record.
+    version: u64,
     until: Instant,
+    answer: Answer,
+}
+
+/// What a job's coordinator has said, if anything.
+#[derive(Clone, Default)]
+pub(super) struct Answer {
     reason: Option<String>,
+    pub cause: Option<Explanation>,
 }
 
 /// The matching jobs, with their reasons.
@@ -41,46 +49,60 @@ pub async fn list(api: &Api, filter: &JobFilter) -> ApiResult<JobDetailsList> {
     Ok(list)
 }
 
-/// Replaces the unspecific reason of the first pending jobs. It stays where the coordinator does not answer in time.
+/// Gives the first pending jobs their cause, which replaces the unspecific reason of a new job. Nothing changes where the
+/// coordinator does not answer in time.
 pub async fn explain(api: &Api, jobs: &mut [JobDetails]) {
-    let now = wall_now().0;
-    let waiting = jobs.iter_mut().filter(|job| {
-        job.state == JobState::Pending
-            && job.reason == UNSPECIFIC
-            && !job.no_majority
-            && now.abs_diff(job.submitted_at_ms) >= AGE_MIN_MS
-    });
-    let mut asked = Vec::new();
-    for job in waiting.take(EXPLAINED_MAX) {
-        asked.push(explain_one(api, job));
-    }
-    futures::future::join_all(asked).await;
-}
-
-async fn explain_one(api: &Api, job: &mut JobDetails) {
-    let cache = &api.memory.reasons.0;
-    let is_usable = |cached: &&Cached| cached.until > Instant::now() && cached.caller == *api.principal();
-    let cached = lock(cache).get(&job.id).filter(is_usable).map(|cached| cached.reason.clone());
-    let reason = match cached {
-        Some(reason) => reason,
-        None => {
-            let why = timeout(ANSWER_WITHIN, Box::pin(ask(api, job))).await.ok().flatten();
-            let (reason, now) = (why.as_ref().and_then(terse), Instant::now());
-            let mut cache = lock(cache);
-            cache.retain(|_, cached| cached.until > now);
-            if cache.len() < CACHED_MAX {
-                let caller = api.principal().clone();
-                cache.insert(job.id, Cached { caller, until: now + FRESH_FOR, reason: reason.clone() });
-            }
-            reason
+    let waiting = jobs.iter_mut().filter(|job| is_unexplained(job));
+    let asked = waiting.take(EXPLAINED_MAX).map(|job| async move {
+        let Answer { reason, cause } = answer_for(api, job).await;
+        job.cause = cause;
+        if let Some(reason) = reason
+            && job.attempts.is_empty()
+            && job.group_of.is_none()
+        {
+            job.reason = reason;
         }
-    };
-    if let Some(reason) = reason {
-        job.reason = reason;
-    }
+    });
+    futures::future::join_all(asked.collect::<Vec<_>>()).await;
 }
 
-async fn ask(api: &Api, job: &JobDetails) -> Option<WhyDocument> {
+/// Whether only the job's coordinator knows why it waits.
+pub(super) fn is_unexplained(job: &JobDetails) -> bool {
+    job.state == JobState::Pending
+        && job.cause.is_none()
+        && job.reserve.is_none()
+        && !job.no_majority
+        && wall_now().0.abs_diff(job.submitted_at_ms) >= AGE_MIN_MS
+}
+
+pub(super) async fn answer_for(api: &Api, job: &JobDetails) -> Answer {
+    let cache = &api.memory.reasons.0;
+    let is_usable = |cached: &&Cached| {
+        cached.until > Instant::now() && cached.caller == *api.principal() && cached.version == job.version
+    };
+    let cached = lock(cache).get(&job.id).filter(is_usable).map(|cached| cached.answer.clone());
+    if let Some(answer) = cached {
+        return answer;
+    }
+    let why = timeout(ANSWER_WITHIN, Box::pin(ask(api, job))).await.ok().flatten();
+    let answer = match why {
+        Some(why) if why.state == Some(JobState::Pending) => Answer { reason: terse(&why), cause: why.cause },
+        _ => Answer::default(),
+    };
+    let now = Instant::now();
+    let mut cache = lock(cache);
+    cache.retain(|_, cached| cached.until > now);
+    if cache.len() < CACHED_MAX {
+        let caller = api.principal().clone();
+        cache.insert(
+            job.id,
+            Cached { caller, version: job.version, until: now + FRESH_FOR, answer: answer.clone() },
+        );
+    }
+    answer
+}
+
+async fn ask(api: &Api, job: &JobDetails) -> Option<WhyDetails> {
     // Only a secret or a dataset that has gone needs the record, and reading that takes a majority.
     if job.secrets.is_empty() && job.files.as_ref().is_none_or(|files| files.datasets.is_empty()) {
         return why::why_at_owner(api, job.id, &job.homes).await.ok();
@@ -89,15 +111,15 @@ async fn ask(api: &Api, job: &JobDetails) -> Option<WhyDocument> {
 }
 
 /// The cause first, because a narrow table cuts off the rest. None if nothing is in the job's way.
-fn terse(why: &WhyDocument) -> Option<String> {
-    let rest = why.summary.strip_prefix("pending").filter(|_| why.state == Some(JobState::Pending))?;
-    let cause = rest.strip_prefix(&format!(" ({UNSPECIFIC})")).unwrap_or(rest).strip_prefix(": ")?;
-    let opening = cause.split([',', ':', ';']).next().unwrap_or(cause);
-    match why.clusters.first() {
-        _ if opening.ends_with("could start it now") => None,
-        Some(first) if opening.ends_with("could run it") => {
-            Some(format!("{}: {}", first.cluster, first.reasons.join("; ")))
-        }
-        _ => Some(cause.strip_prefix("it ").unwrap_or(cause).to_owned()),
+fn terse(why: &WhyDetails) -> Option<String> {
+    // An older coordinator gives only its summary.
+    let Some(cause) = &why.cause else { return Some(why.summary.clone()) };
+    if cause.is(Cause::Starting) {
+        return None;
     }
+    let row = why.clusters.iter().find(|row| cause.clusters.first() == Some(&row.cluster));
+    Some(match row {
+        Some(row) if !row.reasons.is_empty() => format!("{}: {}", row.cluster, row.reasons.join("; ")),
+        _ => cause.text.clone(),
+    })
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{PeerName, Span};
-use starling_client::documents::{InspectDocument, JobDetailsList, WhyDocument};
+use starling_client::documents::{InspectDocument, JobDetailsList, WhyDetails};
 pub use starling_client::limits::CLAIMS_MAX;
 use starling_peering::CallError;
 use starling_protocol::api::{InspectReport, JobFilter, Look};
@@ -34,7 +34,7 @@ pub async fn jobs(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
 }
 
 /// `GET /v1/local/jobs/{id}/why`
-pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
+pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDetails>> {
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
     why_here(&api, job).await.map(Json)
 }

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use futures::StreamExt;
 use serde::Deserialize;
 use starling_base::{JobId, PeerName, WallTime};
@@ -16,6 +17,8 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use super::input::{Q, Segment};
 pub use super::listing::{list, list_details};
 use super::{Api, ApiError, ApiResult, job_names, last_known};
+
+const LIST_JOBS: &str = "`starling jobs` lists the names and ids of your jobs";
 
 /// Most jobs that one list holds.
 pub const LIST_MAX: usize = 10_000;
@@ -197,7 +200,9 @@ async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
     let mut best = find_job(api, text).await;
     for (head, part) in first.into_iter().chain(last.filter(|_| last != first)) {
         match &best {
-            Err(ApiError::NoJob(_) | ApiError::BadRequest(_)) => {}
+            Err(
+                ApiError::NoJob(_) | ApiError::BadRequest(_) | ApiError::Passed(StatusCode::BAD_REQUEST, _),
+            ) => {}
             // A colleague's job named `sweep.3` must not hide job 3 of the caller's array.
             Ok(found) if found.owner.is_some() => {}
             // After any other failure, a job with the whole name may exist.
@@ -205,7 +210,11 @@ async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
         }
         let job = match find_job(api, head).await {
             Err(ApiError::NoJob(_)) => continue,
-            Err(ApiError::BadRequest(_) | ApiError::Ambiguous { .. }) if best.is_ok() => continue,
+            Err(
+                ApiError::BadRequest(_)
+                | ApiError::Passed(StatusCode::BAD_REQUEST, _)
+                | ApiError::Ambiguous { .. },
+            ) if best.is_ok() => continue,
             job => job?,
         };
         if best.is_err() || (job.own == Some(true) && rank_of(&get(api, job.job.id).await?, part).is_some()) {
@@ -223,7 +232,8 @@ async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
         return Ok(by_id(id));
     }
     if !words::name(text) {
-        return Err(ApiError::BadRequest("id: not a job id, the start of one, or a job name".into()));
+        return Err(ApiError::BadRequest("id: not a job id, the start of one, or a job name".into())
+            .with_hint(LIST_JOBS));
     }
     let mut found = match is_prefix(&prefix) && prefix.len() >= PREFIX_MIN {
         true => starting_with(api, &prefix, false).await?,
@@ -245,7 +255,8 @@ async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
         Err(ApiError::NoJob(_)) if is_prefix(&prefix) && prefix.len() < PREFIX_MIN => {
             Err(ApiError::BadRequest(format!(
                 "id: no job is named {text}, and an id needs at least {PREFIX_MIN} characters"
-            )))
+            ))
+            .with_hint(LIST_JOBS))
         }
         job => job.map(by_id),
     }

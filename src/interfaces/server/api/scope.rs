@@ -77,7 +77,7 @@ impl Api {
         }
     }
 
-    fn visible_part(&self, mut response: ClientResponse) -> ApiResult<ClientResponse> {
+    pub(super) fn visible_part(&self, mut response: ClientResponse) -> ApiResult<ClientResponse> {
         match &mut response {
             ClientResponse::Job(record) if !self.sees_job(record) => {
                 super::audit::withheld(&record.spec.tenant, &record.id().to_string());
@@ -87,6 +87,11 @@ impl Api {
             ClientResponse::Jobs(records) => records.iter_mut().for_each(|job| self.redact(&mut job.reason)),
             ClientResponse::Why(why) => {
                 self.redact(&mut why.summary);
+                let mut causes = why.take_causes();
+                for cause in &mut causes {
+                    self.redact(&mut cause.text);
+                }
+                why.set_causes(&causes);
                 for reason in why.clusters.iter_mut().flat_map(|cluster| &mut cluster.reasons) {
                     if let Reason::Reserved { text } = reason {
                         self.redact(text);
@@ -161,7 +166,8 @@ impl Api {
         match self.sees_shared(tenant) {
             true => Ok(()),
             false => {
-                Err(ApiError::NotFound(format!("tenant {tenant} among those of {}", self.principal().name)))
+                Err(ApiError::NotFound(format!("tenant {tenant} among those of {}", self.principal().name))
+                    .with_hint("`starling whoami` shows your tenants"))
             }
         }
     }

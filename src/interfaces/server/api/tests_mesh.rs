@@ -52,6 +52,10 @@ async fn why_is_asked_at_the_acting_owner_and_falls_back() {
     let app = router(a.clone());
     let (_, why) = json_of(&app, "GET", &format!("/v1/jobs/{id}/why"), "").await;
     assert_eq!(why["asked"], "b", "b is its only home");
+    assert!(
+        why["cause"].is_null() && why["summary"] == "waits for GPUs",
+        "like an older peer, b gives no cause"
+    );
     a.knows("b", None);
     let (status, why) = json_of(&app, "GET", &format!("/v1/jobs/{id}/why"), "").await;
     assert_eq!((status, &why["asked"]), (200, &json!("a")));

@@ -3,6 +3,7 @@
 use starling_base::text::words;
 use starling_base::{PeerName, Span};
 use starling_model::alert::AlertKind;
+use starling_model::cause::remarks;
 use starling_model::record::NOTE_MAX;
 use starling_model::{JobRecord, pause};
 use starling_protocol::api::{Look, Unreachable};
@@ -43,7 +44,7 @@ pub(super) async fn explain(api: &Api, record: &JobRecord) -> Option<String> {
         "if you are sure that it has stopped, run `starling job confirm-lost {}`",
         record.id().short()
     );
-    let is_kept = why.ends_with(pause::AWAITS_NODE);
+    let is_kept = remarks::awaits_node(&why);
     Some(match pause::grace_of_nodes(&record.spec) {
         Some(_) if is_kept && partly => format!("{why}; {END_THE_WAIT}"),
         Some(_) if is_kept => format!("{why}; {confirm}"),
@@ -71,7 +72,7 @@ pub(super) async fn allow_confirmation(api: &Api, record: &JobRecord, cluster: &
     Err(ApiError::Conflict(match ask(api, record, cluster, CHECKED_WITHIN).await? {
         Some(Unreachable { partly: false, .. }) => return Ok(()),
         Some(Unreachable { why, .. }) => {
-            let advice = if why.ends_with(pause::AWAITS_NODE) { END_THE_WAIT } else { STOP_THE_OTHERS };
+            let advice = if remarks::awaits_node(&why) { END_THE_WAIT } else { STOP_THE_OTHERS };
             format!("the attempt is lost only in part ({why}): {advice}")
         }
         None => format!(

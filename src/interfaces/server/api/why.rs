@@ -4,26 +4,23 @@ use std::time::Duration;
 
 use starling_base::{JobId, PeerName, Span};
 use starling_client::documents::{
-    AheadDocument, AmountDocument, CandidateDocument, CauseDocument, WhyDocument, lost_outputs_remedy,
-    unstored_outputs_remedy, wall_now,
+    AheadDocument, AmountDocument, CandidateDocument, CauseDocument, WhyDetails, WhyDocument,
+    lost_outputs_remedy, unstored_outputs_remedy, wall_now,
 };
-use starling_controllers::objects;
-use starling_model::dataset::Dataset;
-use starling_model::files::{DatasetUse, StageMode, loss};
+use starling_model::cause::{Cause, Explanation, remarks};
 use starling_model::node_health::NodeHealth;
-use starling_model::object::Object;
 use starling_model::report::{Liveness, View};
-use starling_model::secret::{Secret, SecretRef};
 use starling_model::tenant::{Amount, shortfall};
-use starling_model::{JobRecord, JobSpec, JobState, job_input, origin};
+use starling_model::{JobRecord, JobSpec, JobState, origin, pause};
 use starling_protocol::api::Look;
 use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::local::{CLAIMS_DEFAULT, report_of};
-use super::{Api, ApiError, ApiResult, nodes, resolve, tenants};
+use super::missing_inputs::{missing_dataset, missing_secret};
+use super::{Api, ApiError, ApiResult, causes, nodes, resolve, tenants};
 
 /// An explanation does without other records that cannot be read within this.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const READ_WITHIN: Duration = Duration::from_secs(2);
 /// The acting owner is asked for `why` this long before this peer answers itself.
 const OWNER_ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 /// Queues that are asked who is ahead, how long, and how many are named.
@@ -32,7 +29,7 @@ pub(super) const QUEUE_ANSWERS_WITHIN: Span = Span::secs(1);
 const AHEAD_MAX: usize = 5;
 
 /// The explanation of a submitted job.
-pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDetails> {
     let mut document = of_one(api, record).await?;
     // An array asks for no capacity itself, so its newest job says what the clusters can do for it.
     let waiting = async {
@@ -43,12 +40,14 @@ pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDocume
     };
     if let Ok(Some((index, why))) = tokio::time::timeout(OWNER_ANSWERS_WITHIN, Box::pin(waiting)).await {
         document.summary += &format!("; its job {index} is {}", why.summary);
-        document.clusters = why.clusters;
+        document.clusters = why.why.clusters;
+        document.cause = why.cause;
+        document.other_causes = why.other_causes;
     }
     Ok(document)
 }
 
-async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDetails> {
     let homes: Vec<PeerName> = record.homes().iter().map(|home| home.peer.clone()).collect();
     let (document, dataset, secret) = tokio::join!(
         why_at_owner(api, record.id(), &homes),
@@ -56,45 +55,84 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
         missing_secret(api, record)
     );
     let mut document = document?;
-    if let Some(who) = document.summary.strip_prefix("cancelled: cancelled by ") {
+    if document.state == Some(JobState::Cancelled)
+        && let Some(who) = remarks::canceller(&record.reason)
+    {
         document.summary = format!("cancelled: requested by {who}");
     }
     name_the_tie(&record.spec, &mut document);
-    if let Some(cause) = dataset.or(secret).filter(|_| document.state == Some(JobState::Pending)) {
-        document.summary = format!("pending: {}", cause.text);
+    if let Some((in_rows, cause)) = dataset.or(secret).filter(|_| document.state == Some(JobState::Pending)) {
+        document.summary = format!("pending: {}", in_rows.text);
         // No transfer is worth waiting for.
         document.staging = None;
         for row in &mut document.clusters {
-            row.causes.retain(|cause| cause.code != "staging");
+            row.causes.retain(|cause| cause.code != Cause::Staging.code());
             row.reasons = row.causes.iter().map(|cause| cause.text.clone()).collect();
         }
-        bar(&mut document, &cause);
-    } else if let Some(advice) = how_to_reopen(api, &document).await {
+        bar(&mut document, &in_rows);
+        document.decide(cause);
+    } else if let Some(advice) = Box::pin(how_to_reopen(api, record, &mut document)).await {
         document.summary += &format!("; {advice}");
     }
-    if document.summary.contains("waits for the quota of")
+    let is_quota = |cause: &CauseDocument| cause.passing && cause.code == Cause::Quota.code();
+    if document.clusters.iter().flat_map(|row| &row.causes).any(is_quota)
         && let Ok(Some(advice)) =
             tokio::time::timeout(READ_WITHIN, Box::pin(lost_allotment(api, record))).await
     {
         document.summary += &format!("; {advice}");
+        if let Some(cause) = document.cause.as_mut().filter(|cause| cause.is(Cause::Quota)) {
+            cause.remedy = format!("Wait, because {advice}.");
+        }
     }
     if document.state == Some(record.state) {
-        super::grace::update_remark(&api.handle.view(), record, &mut document.summary);
-        if let Some(why) = successor_wait(record, &api.handle.view()) {
-            document.summary += &format!("; it cannot restart now, because {why}");
-            let text = "cannot get its checkpoint".into();
-            bar(&mut document, &CauseDocument { code: "refused".into(), text, passing: true });
-        }
-        let silent_node = super::unreachable::explain(api, record).await;
-        document.summary.extend(
-            silent_cluster(record, &api.handle.view())
-                .or(silent_node)
-                .into_iter()
-                .chain(result_problems(api, record))
-                .map(|text| format!("; {text}")),
-        );
+        Box::pin(add_what_is_seen_here(api, record, &mut document)).await;
     }
     Ok(document)
+}
+
+/// Adds what follows from the record and this peer's view, which an older coordinator does not say either.
+async fn add_what_is_seen_here(api: &Api, record: &JobRecord, document: &mut WhyDetails) {
+    let view = api.handle.view();
+    super::grace::update_remark(&view, record, &mut document.summary);
+    if document.cause.is_none() {
+        document.cause = Explanation::of_record(record);
+    }
+    if let Some(cause) = &mut document.cause {
+        super::grace::update_remark(&view, record, &mut cause.text);
+        causes::name_dependency(api, record, cause).await;
+        if cause.is(Cause::Paused) && cause.clusters.iter().any(|at| is_alive(&view, at)) {
+            cause.remedy = "Wait. That peer answers again, and needs its lease and room in any quota.".into();
+        }
+    }
+    if let Some(why) = successor_wait(record, &view) {
+        document.summary += &format!("; it cannot restart now, because {why}");
+        let text = "cannot get its checkpoint".into();
+        bar(document, &CauseDocument { code: Cause::Refused.code().into(), text, passing: true });
+        let text = format!("The job cannot restart elsewhere, because {why}");
+        document.add(Explanation::new(Cause::CheckpointUnavailable, record, text));
+    }
+    let silent_node = super::unreachable::explain(api, record).await;
+    if let Some((advice, cause)) = silent_cluster(record, &view) {
+        document.summary += &format!("; {advice}");
+        document.decide(cause);
+    } else if let Some((why, placement)) = silent_node.zip(record.placement.as_ref()) {
+        document.summary += &format!("; {why}");
+        let text = format!("{} has lost touch with the attempt: {why}", placement.cluster);
+        document.decide(Explanation::at(Cause::NodeSilent, record, vec![placement.cluster.clone()], text));
+    }
+    let problems = result_problems(api, record).join("; ");
+    if !problems.is_empty() {
+        document.summary += &format!("; {problems}");
+        document.add(Explanation::new(
+            Cause::ResultIncomplete,
+            record,
+            format!("The job has ended, but {problems}"),
+        ));
+    }
+}
+
+fn is_alive(view: &View, peer: &PeerName) -> bool {
+    view.members.get(peer).is_some_and(|member| member.liveness == Liveness::Alive)
 }
 
 /// Says so if a lost cluster still has a part of the quota that the job waits for.
@@ -118,20 +156,23 @@ fn name_the_tie(spec: &JobSpec, document: &mut WhyDocument) {
     let Some(cluster) = spec.placement.clusters.first().filter(|_| origin::is_tied(spec)) else { return };
     let what = if origin::is_tied_to_folder(spec) { "folder" } else { "volume" };
     for row in &mut document.clusters {
-        for cause in row.causes.iter_mut().filter(|cause| cause.code == "not-chosen") {
+        for cause in row.causes.iter_mut().filter(|cause| cause.code == Cause::NotChosen.code()) {
             cause.text = format!("the job stays with its {what} at {cluster}");
         }
-        if row.causes.iter().any(|cause| cause.code == "not-chosen") {
+        if row.causes.iter().any(|cause| cause.code == Cause::NotChosen.code()) {
             row.reasons = row.causes.iter().map(|cause| cause.text.clone()).collect();
         }
     }
 }
 
 /// What to do if a full disk or a cordon keeps a waiting job from the cluster that is first in line.
-async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
+async fn how_to_reopen(api: &Api, record: &JobRecord, why: &mut WhyDetails) -> Option<String> {
     let first = why.clusters.first().filter(|_| why.state == Some(JobState::Pending))?;
-    first.causes.iter().find(|cause| matches!(cause.code.as_str(), "closed" | "refused"))?;
-    let cluster = &first.cluster;
+    first
+        .causes
+        .iter()
+        .find(|cause| matches!(Cause::from_code(&cause.code), Some(Cause::Closed | Cause::Refused)))?;
+    let cluster = &first.cluster.clone();
     if api.handle.view().members.get(cluster)?.disk_full() {
         return Some(
             "`starling storage show` shows what takes the space, `starling job rm ID` deletes an ended job, and \
@@ -144,6 +185,17 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
         .ok()??;
     let node = list.list.nodes.into_iter().find(|listed| listed.node.state == NodeHealth::Cordoned)?.node;
     let (name, reason) = (node.name, node.reason?);
+    if let Some(cause) = why
+        .cause
+        .as_mut()
+        .filter(|cause| cause.is(Cause::NodesCordoned) && cause.clusters == [cluster.clone()])
+    {
+        let text = format!("At {cluster}, the job needs cordoned nodes, such as {name} ({reason})");
+        *cause =
+            Explanation::at(Cause::NodesCordoned, record, vec![cluster.clone()], text).with_remedy(format!(
+                "Once that is settled, an administrator can run `starling node uncordon {cluster}/{name}`."
+            ));
+    }
     Some(format!(
         "its node {name} is cordoned ({reason}); once that is settled, an administrator can run `starling node uncordon {cluster}/{name}`"
     ))
@@ -151,22 +203,27 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
 
 /// Why the successor of a paused attempt could not get its checkpoint.
 fn successor_wait(record: &JobRecord, view: &View) -> Option<String> {
-    starling_model::pause::is_reason(&record.reason).then_some(())?;
+    pause::is_paused(record).then_some(())?;
     record.as_if_given_up(view, wall_now())?.checkpoint_wait(view)
 }
 
 /// The record calls an attempt running until its lease has expired, whatever has become of its cluster.
-fn silent_cluster(record: &JobRecord, view: &View) -> Option<String> {
-    let cluster =
-        &record.placement.as_ref().filter(|_| !starling_model::pause::is_reason(&record.reason))?.cluster;
-    if super::hung_disk::at(view, cluster) {
-        return Some(format!(
-            "the disk of {cluster} hangs, so the attempt may be paused or gone: repair that disk, or see in `starling incident list` what becomes of the job"
-        ));
-    }
-    (view.members.get(cluster)?.liveness != Liveness::Alive).then(|| {
-        format!("{cluster} is not responding, so the attempt may be paused or gone: start that peer, or see in `starling incident list` what becomes of the job")
-    })
+fn silent_cluster(record: &JobRecord, view: &View) -> Option<(String, Explanation)> {
+    let cluster = &record.placement.as_ref()?.cluster;
+    let (cause, state, remedy) = if pause::is_paused(record) {
+        return None;
+    } else if super::hung_disk::at(view, cluster) {
+        (Cause::DiskHangs, format!("the disk of {cluster} hangs"), "repair that disk")
+    } else if view.members.get(cluster)?.liveness != Liveness::Alive {
+        (Cause::PeerLost, format!("{cluster} is not responding"), "start that peer")
+    } else {
+        return None;
+    };
+    let summary = format!(
+        "{state}, so the attempt may be paused or gone: {remedy}, or see in `starling incident list` what becomes of the job"
+    );
+    let text = format!("The attempt may be paused or gone, because {state}");
+    Some((summary, Explanation::at(cause, record, vec![cluster.clone()], text)))
 }
 
 /// What is missing from an ended job's result, and what to do about it.
@@ -182,26 +239,6 @@ fn result_problems(api: &Api, record: &JobRecord) -> Vec<String> {
         .collect()
 }
 
-/// A secret that was removed while the job waited.
-async fn missing_secret(api: &Api, record: &JobRecord) -> Option<CauseDocument> {
-    let tenant = &record.spec.tenant;
-    let first = async {
-        for name in &record.spec.secrets {
-            let object = SecretRef::new(tenant, name).object_name();
-            if objects::get::<Secret>(&*api.handle, &object).await.ok()?.is_none() {
-                return Some(name);
-            }
-        }
-        None
-    };
-    (record.state == JobState::Pending).then_some(())?;
-    let name = tokio::time::timeout(READ_WITHIN, first).await.ok()??;
-    let text = format!(
-        "its secret {name} was removed; store it again with `starling secret set {name} --tenant {tenant}`"
-    );
-    Some(CauseDocument { code: "refused".into(), text, passing: false })
-}
-
 /// The answer to a dry run.
 pub(super) async fn of_spec(api: &Api, spec: &JobSpec) -> ApiResult<WhyDocument> {
     let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec: Box::new(spec.clone()) }).await?
@@ -213,7 +250,7 @@ pub(super) async fn of_spec(api: &Api, spec: &JobSpec) -> ApiResult<WhyDocument>
     if could_run && let Ok(Some(lack)) = tokio::time::timeout(READ_WITHIN, quota_lack(api, spec)).await {
         let text = format!("tenant {}: {lack}", spec.tenant);
         document.summary = format!("it would wait for the quota of {text}");
-        bar(&mut document, &CauseDocument { code: "quota".into(), text, passing: true });
+        bar(&mut document, &CauseDocument { code: Cause::Quota.code().into(), text, passing: true });
     }
     Ok(document)
 }
@@ -258,62 +295,14 @@ async fn quota_lack(api: &Api, spec: &JobSpec) -> Option<String> {
     shortfall(ceiling, used, wanted)
 }
 
-/// Why a waiting job cannot get one of its datasets. The job's record only knows where they were when it was submitted.
-async fn missing_dataset(api: &Api, record: &JobRecord) -> Option<CauseDocument> {
-    let view = &api.handle.view();
-    let datasets = record.spec.datasets().iter().filter(|_| record.state == JobState::Pending);
-    let causes = datasets.map(|used| async move {
-        if job_input::source_of(&used.entry).is_some() {
-            // The job's own record lists the outputs that it reads.
-            let cause = loss(record.files.trees.iter().find(|stored| stored.tree.id == used.tree.id)?, view)?;
-            let text = format!(
-                "its input {} is lost ({cause}); cancel the job, and submit both jobs again",
-                used.entry
-            );
-            return Some(CauseDocument { code: "data-unavailable".into(), text, passing: false });
-        }
-        let read = tokio::time::timeout(READ_WITHIN, objects::get::<Dataset>(&*api.handle, &used.name));
-        let dataset = read.await.ok()?.ok()?;
-        let has_newer = dataset.as_ref().and_then(Object::latest).is_some_and(|latest| latest > used.version);
-        let follows = has_newer && record.spec.stage_of(used) == StageMode::Follow;
-        unavailable(used, dataset.as_ref(), view).filter(|_| !follows)
-    });
-    futures::future::join_all(causes).await.into_iter().flatten().min_by_key(|cause| cause.passing)
-}
-
-fn unavailable(used: &DatasetUse, dataset: Option<&Object<Dataset>>, view: &View) -> Option<CauseDocument> {
-    let mut cached = view.members.values().filter(|member| member.caches(&used.tree.id));
-    if cached.any(|member| member.liveness != Liveness::Lost) {
-        return None;
-    }
-    let (label, name) = (used.label(), &used.name);
-    let remedy = format!(
-        "store it again with `starling data put {name}`; if the job still waits then, cancel it and submit it again"
-    );
-    let stored = dataset.and_then(|dataset| dataset.tree(used.version));
-    let (text, passing) = match stored.map(|stored| (stored, loss(stored, view))) {
-        None => (format!("its dataset {label} was removed; {remedy}"), false),
-        Some((_, Some(cause))) => (format!("its dataset {label} is lost ({cause}); {remedy}"), false),
-        Some((stored, None)) if stored.out_of_reach(view) => (
-            format!(
-                "no cluster that has its dataset {label} can be reached (it was stored at {})",
-                stored.places()
-            ),
-            true,
-        ),
-        Some(_) => return None,
-    };
-    Some(CauseDocument { code: "data-unavailable".into(), text, passing })
-}
-
 /// The explanation of the job's coordinator, or this peer's if that one does not answer.
-pub(super) async fn why_at_owner(api: &Api, job: JobId, homes: &[PeerName]) -> ApiResult<WhyDocument> {
+pub(super) async fn why_at_owner(api: &Api, job: JobId, homes: &[PeerName]) -> ApiResult<WhyDetails> {
     let me = api.handle.about().name;
     if let Some(owner) = acting_owner(homes, &api.handle.view()).filter(|owner| *owner != me) {
         let uri = format!("/v1/local/jobs/{job}/why");
         let answer = tokio::time::timeout(OWNER_ANSWERS_WITHIN, resolve::ask(api, &owner, "GET", uri)).await;
         let read =
-            answer.ok().and_then(Result::ok).and_then(|b| serde_json::from_slice::<WhyDocument>(&b).ok());
+            answer.ok().and_then(Result::ok).and_then(|b| serde_json::from_slice::<WhyDetails>(&b).ok());
         if let Some(document) = read {
             return Ok(document);
         }
@@ -323,15 +312,14 @@ pub(super) async fn why_at_owner(api: &Api, job: JobId, homes: &[PeerName]) -> A
 
 /// The first home that looks alive drives the job.
 fn acting_owner(homes: &[PeerName], view: &View) -> Option<PeerName> {
-    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
-    homes.iter().find(|peer| alive(peer)).cloned()
+    homes.iter().find(|peer| is_alive(view, peer)).cloned()
 }
 
 /// The explanation as this peer sees it.
-pub async fn why_here(api: &Api, job: JobId) -> ApiResult<WhyDocument> {
+pub async fn why_here(api: &Api, job: JobId) -> ApiResult<WhyDetails> {
     match api.call(ClientRequest::Why { job }).await? {
         ClientResponse::Why(why) => {
-            let mut document = WhyDocument::from(*why);
+            let mut document = WhyDetails::from(*why);
             document.asked = Some(api.handle.about().name);
             who_is_ahead(api, job, &mut document).await;
             Ok(document)

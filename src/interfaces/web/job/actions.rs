@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::json;
-use starling_client::documents::{JobDetails, WhyDocument};
+use starling_client::documents::{JobDetails, WhyDetails};
 use starling_model::resume::{is_from_outputs, spec_to_resume};
 use starling_model::spec_input::render_spec;
 use starling_model::{JobRecord, JobSpec, JobState};
@@ -58,7 +58,7 @@ pub(super) fn actions(
     api: &Api,
     record: &JobRecord,
     job: &JobDetails,
-    why: Option<&WhyDocument>,
+    why: Option<&WhyDetails>,
     array: Option<&JobRecord>,
 ) -> Markup {
     let name = cut(&job.name, 40);

@@ -13,11 +13,11 @@ use futures::future::join_all;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{
-    AttemptDocument, CandidateDocument, JobDetails, SamplesWithNotices, TraceDocument, WhyDocument, wall_now,
+    AttemptDocument, CandidateDocument, JobDetails, SamplesWithNotices, TraceDocument, WhyDetails, wall_now,
 };
 use starling_client::logs::Source;
+use starling_model::cause::Cause;
 use starling_model::staging::{PartState, Staging};
-use starling_model::stop_cause::StopCause;
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_server::api::input::{Q, Segment};
 use starling_server::api::{Api, ApiError, jobs, resolve, samples, trace};
@@ -84,9 +84,13 @@ async fn render(
 ) -> Result<Page, ApiError> {
     let staging = jobs::staging(api, record).await;
     let job = starling_server::api::files::download::shown(api, record).await;
-    let why = match job.done || job.array.is_some() {
-        true => None,
-        false => jobs::why(State(api.clone()), Segment(job.id.to_string())).await.ok().map(|why| why.0),
+    let is_unmet = job.cause.as_ref().is_some_and(|cause| cause.is(Cause::DependencyUnmet));
+    // While an array's jobs take turns, that the newest one waits is no news.
+    let takes_turns = job.array.as_ref().is_some_and(|array| array.succeeded + array.failed > 0);
+    let why = if (job.done && !is_unmet) || takes_turns {
+        None
+    } else {
+        jobs::why(State(api.clone()), Segment(job.id.to_string())).await.ok().map(|why| why.0)
     };
     let array = match job.array_of.as_ref().filter(|_| job.done) {
         Some(of) => resolve::get(api, of.id).await.ok(),
@@ -125,7 +129,7 @@ async fn render(
         @if job.array.is_some() { (details(record, &job)) } @else { div.pair.wide { (timeline(&job)) (details(record, &job)) } }
         div.slot { @if let Some(sampled) = &sampled { (resources(sampled)) } (super::datasets::of_job(&job)) }
         (folded("Job file", if file.lacks_credentials { "without what looks like a credential" } else { "" }, html! { pre.spec { (file.text) } }))
-        div.slot { @if let Some(why) = &why { (candidates(why)) } }
+        div.slot { @if let Some(why) = why.as_ref().filter(|_| !job.done && job.array.is_none()) { (candidates(why)) } }
         (waterfall(&trace))
         div.slot { (events(trace)) }
         (stored(record, &job))
@@ -163,13 +167,22 @@ async fn attempts_compared(api: &Api, record: &JobRecord) -> (Markup, Option<Sam
 fn heading(
     record: &JobRecord,
     job: &JobDetails,
-    why: Option<&WhyDocument>,
+    why: Option<&WhyDetails>,
     command: Option<&str>,
     actions: Markup,
 ) -> Markup {
-    let asked = why.iter().filter(|_| job.state == JobState::Pending).flat_map(|why| &why.clusters);
+    let causes: Vec<_> = why.map_or_else(|| job.cause.iter().collect(), |why| why.causes().collect());
+    // An older coordinator gives no cause, but each cluster's reasons.
+    let asked = why
+        .iter()
+        .filter(|why| why.cause.is_none() && job.state == JobState::Pending)
+        .flat_map(|why| &why.clusters);
     let obstacles = asked.filter(|c| !c.reasons.is_empty()).take(OBSTACLES_MAX);
-    let summary = why.map_or_else(|| job.summary(), |w| w.summary.clone());
+    let summary = match (causes.first(), why) {
+        (Some(cause), _) => cause.text.clone(),
+        (None, Some(why)) if job.array.is_none() => sentence(&why.summary),
+        (None, _) => sentence(&job.summary()),
+    };
     html! {
         section.panel {
             div.head {
@@ -179,8 +192,14 @@ fn heading(
                 span.acts { (actions) }
             }
             p.says {
-                (html::with_commands(&sentence(&summary)))
+                (html::with_commands(&summary))
                 @if let Some(ms) = html::run_time(job, wall_now().0) { " " span.soft { "Run time: " (exact(ms)) "." } }
+            }
+            @for (n, cause) in causes.iter().enumerate().take(OBSTACLES_MAX) {
+                p.soft data-cause=(cause.code) {
+                    @if n > 0 { (html::with_commands(&cause.text)) " " }
+                    (html::with_commands(&cause.remedy))
+                }
             }
             @for c in obstacles { p.soft { (html::cluster_link(&c.cluster)) ": " (cut(&c.reasons.join("; "), 300)) } }
             @if let Some(of) = &job.array_of { p { "This job has the index " (of.index) " in the array " (html::job_link(of.id)) "." } }
@@ -191,7 +210,6 @@ fn heading(
             @for (words, other) in [("This is a group of the job ", job.group_of), ("This job continues ", job.resumes), ("This job was resumed as ", job.resumed_as)] {
                 @if let Some(other) = other { p { (words) a.id href={ "/jobs/" (other) } { (other.short()) } "." } }
             }
-            @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
             @if let Some(command) = command {
                 pre.command data-key="command" role="group" aria-label="Command" { (cut(command.trim(), COMMAND_CHARS_MAX)) }
             }
@@ -229,7 +247,7 @@ fn outcome(attempt: &AttemptDocument, is_paused: bool) -> (String, &'static str)
         Some(Outcome::Signaled(signal)) => (format!("killed by signal {signal}"), "badend"),
         Some(Outcome::TimedOut) => ("reached its time limit".into(), "badend"),
         Some(Outcome::Cancelled) => ("cancelled".into(), "grey"),
-        Some(Outcome::Stopped(why)) if StopCause::of(why) == StopCause::Move => (why.clone(), "grey"),
+        Some(Outcome::Stopped(why)) if Cause::of_stop(why) == Cause::Moved => (why.clone(), "grey"),
         Some(Outcome::Stopped(why)) => (format!("stopped: {why}"), "grey"),
         Some(Outcome::Lost) => ("lost: its cluster's lease expired".into(), "badend"),
         Some(Outcome::NotStarted(why)) => (format!("failed to start: {why}"), "badend"),
@@ -337,7 +355,7 @@ fn stored(record: &JobRecord, job: &JobDetails) -> Markup {
     folded("Record", "", list)
 }
 
-fn candidates(why: &WhyDocument) -> Markup {
+fn candidates(why: &WhyDetails) -> Markup {
     let columns = [
         ("Cluster", ""),
         ("Can run it", ""),

@@ -1,6 +1,7 @@
 //! Explains to users where a job could run, why it waits, and what this peer has no room for.
 
 use starling_model::array::After;
+use starling_model::cause::{Cause, remarks};
 use starling_model::files_alert::NoRoom;
 use starling_model::report::unusable::Unusable;
 use starling_model::staging::{Part, Staging};
@@ -83,7 +84,7 @@ impl Coordinator {
             coming.first().map(|(at, part)| format!("it waits until {at} has fetched {}", part.name));
         let summary = match (&record.placement, record.state) {
             (_, state) if state.is_final() => format!("{}: {}", state.as_str(), record.reason),
-            _ if starling_model::pause::is_reason(&record.reason) => {
+            _ if starling_model::pause::is_paused(record) => {
                 self.why_paused(cx, record)
                     + &over_quota.map(|why| format!("; to restart, {why}")).unwrap_or_default()
             }
@@ -132,7 +133,7 @@ impl Coordinator {
         let policy = self.placer.weights_of(&record.spec);
         let waits = record.groups.is_some() && record.state == JobState::Pending;
         let groups = waits.then(|| self.placer.plan_groups(&record.spec));
-        WhyReport {
+        let mut report = WhyReport {
             summary,
             state: Some(record.state),
             owner: coordinator,
@@ -141,7 +142,9 @@ impl Coordinator {
             refused: None,
             clusters,
             staging,
-        }
+        };
+        report.set_causes(&self.causes(cx, quota, record, &report.clusters));
+        report
     }
 
     /// What clusters are bringing for a job that queues.
@@ -168,6 +171,16 @@ impl Coordinator {
             if let Some((_, why)) = record.failed_starts().find(|(at, _)| **at == row.cluster) {
                 row.fits_now = false;
                 row.reasons.insert(0, Reason::Refused { why: why.into() });
+            }
+            // Its report does not show what made it give the job back, such as too few inodes for the job's files.
+            if let Some(last) = record.attempts.last()
+                && let Some(Outcome::Refused(why)) = &last.outcome
+                && last.cluster == row.cluster
+                && row.fits_now
+                && !requests.contains_key(&row.cluster)
+            {
+                row.fits_now = false;
+                row.reasons.insert(0, Reason::Refused { why: why.clone() });
             }
             if let Some((strikes, left)) = self.resting(cx, &row.cluster).filter(|_| row.fits_ever) {
                 row.reasons.push(Reason::RestsAfter { strikes, left });
@@ -213,9 +226,7 @@ impl Coordinator {
                 (row.fits_now, row.estimate) = (false, None);
             }
             if binding.is_empty() && row.fits_now && is_queued && sent.ahead != Some(0) {
-                binding.push(Reason::Reserved {
-                    text: "there is room, but it is kept for jobs ahead of it".into(),
-                });
+                binding.push(Reason::Reserved { text: Cause::Queued.words().into() });
             }
             row.fits_now &= binding.is_empty() && !is_queued && behind.is_none();
             row.reasons.splice(..0, binding);
@@ -336,13 +347,17 @@ fn note_buffers(cx: &Context, spec: &JobSpec, clusters: &mut [Candidate]) {
     clusters.sort_by_key(|row| !row.fits_ever);
 }
 
+/// What a cluster has said of the tenant's quota as a whole.
+pub(super) fn exhausted_quota<'a>(tenant: &str, clusters: &'a [Candidate]) -> Option<&'a str> {
+    clusters.iter().flat_map(|row| &row.reasons).find_map(|reason| match reason {
+        Reason::Quota { text, .. } if remarks::is_about_tenant(text, tenant) => Some(text.as_str()),
+        _ => None,
+    })
+}
+
 /// A quota that one cluster has found exhausted also binds those that were not asked. Returns it in words.
 fn spread_quota(quota: &Quota, tenant: &str, clusters: &mut [Candidate]) -> Option<String> {
-    let prefix = format!("tenant {tenant}: ");
-    let text = clusters.iter().flat_map(|row| &row.reasons).find_map(|reason| match reason {
-        Reason::Quota { text, .. } if text.starts_with(&prefix) => Some(text.clone()),
-        _ => None,
-    })?;
+    let text = exhausted_quota(tenant, clusters)?.to_owned();
     let keep = &quota.limited(tenant)?.limits.keep;
     // A cluster that keeps a share for the tenant may have enough of it idle.
     for row in clusters.iter_mut().filter(|row| row.fits_ever && !keep.contains_key(&row.cluster)) {

@@ -138,14 +138,13 @@ impl<'a> Round<'a> {
             (!numbers.is_empty()).then(|| numbers.join(", "))
         };
         let replaced = format!("Being replaced by revision {target}");
-        let groups: [(&str, &Filter); 6] = [
+        let groups: [(&str, &Filter); 5] = [
             (&replaced, &|seen| seen.counts() && seen.revision != target),
             ("Moving off a draining cluster", &|seen| seen.counts() && self.is_drained(seen)),
             ("Moving nearer to the demand, or to a protected class", &|seen| {
                 self.planner.moving == Some(seen.number)
             }),
             ("Starting, and counted as coming", &|seen| seen.phase == Phase::Starting),
-            ("At a silent cluster or node, so replaced but left running", &|seen| seen.phase == Phase::Lost),
             ("On borrowed GPUs, which can be taken back", &|seen| {
                 seen.counts() && seen.class == Class::Borrowed
             }),
@@ -153,6 +152,11 @@ impl<'a> Round<'a> {
         reasons.extend(
             groups.iter().filter_map(|(what, which)| Some(format!("{what}: replica {}.", numbers(which)?))),
         );
+        if let Some(lost) = numbers(&|seen| seen.phase == Phase::Lost) {
+            reasons.push(format!(
+                "Starling has replaced replica {lost}, whose cluster or node does not answer, and leaves it running."
+            ));
+        }
         if let Some(waiting) = numbers(&|seen| seen.phase == Phase::Waiting) {
             let why = self.seen.iter().filter(|s| s.phase == Phase::Waiting).find_map(|s| s.note.as_ref());
             reasons.push(format!(

@@ -52,6 +52,9 @@ impl Api {
             files.observe(record, &view, wall_now());
         }
         let mut job = JobDetails::new(job, record);
+        if let Some(cause) = &mut job.cause {
+            super::grace::update_remark(&view, record, &mut cause.text);
+        }
         job.observe_last_checkpoint(record, &view);
         let retain = self.handle.retains_for().filter(|_| record.parent().is_none());
         job.expires_at_ms = retain.and_then(|retain| record.expiry(None, retain)).map(|at| at.0);

@@ -1,0 +1,243 @@
+//! Finds the causes for which a job waits, and which of them decides.
+
+use starling_model::cause::{Cause, Explanation, Fault, listed};
+use starling_model::files::Role;
+use starling_model::report::unusable::Unusable;
+use starling_model::stop_cause::disk_hangs;
+use starling_model::{AttemptSummary, Outcome};
+use starling_protocol::api::Candidate;
+use starling_scheduler::books::model_does;
+use starling_scheduler::placement::Reason;
+
+use super::*;
+
+/// Stands for the clusters' names in a sentence until it is known which of them share it. No name has this character.
+const AT: &str = "\u{0}";
+
+/// What keeps a job from one cluster.
+struct Obstacle {
+    cause: Cause,
+    /// It has [`AT`] in place of the cluster.
+    sentence: String,
+}
+
+impl Coordinator {
+    /// The deciding cause first, and then those that hold at other clusters.
+    pub(super) fn causes(
+        &self,
+        cx: &Context,
+        quota: &Quota,
+        record: &JobRecord,
+        rows: &[Candidate],
+    ) -> Vec<Explanation> {
+        let stored = Explanation::of_record(record);
+        if record.state.is_final() || record.is_reservation() {
+            return Vec::from_iter(stored);
+        }
+        if record.state != JobState::Pending {
+            return stored.map_or_else(|| of_placed(cx, record, rows), |paused| vec![paused]);
+        }
+        if let Some(everywhere) =
+            barred(cx, quota, record).or(stored).or_else(|| self.awaited(cx, record, rows))
+        {
+            return vec![everywhere];
+        }
+        let mut open: Vec<&Candidate> = rows.iter().filter(|row| row.fits_ever).collect();
+        if let Some(moving) = &record.moving {
+            open.retain(|row| row.cluster == moving.to);
+        }
+        if open.is_empty() {
+            // The clusters that the job never wanted explain nothing.
+            let is_unwanted = |reason: &Reason| matches!(reason, Reason::Witness | Reason::NotChosen);
+            open.extend(rows.iter().filter(|row| !row.reasons.iter().any(is_unwanted)));
+        }
+        if open.is_empty() {
+            open.extend(rows.iter().filter(|row| !row.reasons.contains(&Reason::NotChosen)));
+        }
+        let mut causes = at_clusters(cx, record, &open);
+        if causes.is_empty() || open.first().is_some_and(|best| obstacle(cx, record, best).is_none()) {
+            causes = vec![Explanation::new(Cause::Starting, record, Cause::Starting.meaning())];
+        }
+        causes
+    }
+
+    /// What a job that is not held back by its record waits for, whatever the clusters have free.
+    fn awaited(&self, cx: &Context, record: &JobRecord, rows: &[Candidate]) -> Option<Explanation> {
+        let explain = |cause, text: String| Some(Explanation::new(cause, record, text));
+        if let Some(last) = record.attempts.last().filter(|last| is_backing_off(cx, record, last)) {
+            let end = Explanation::of_attempt(record, last)?.text;
+            let end = end.trim_end_matches('.');
+            return explain(Cause::BackOff, format!("{end}, so the next attempt waits {}", record.hold));
+        }
+        if let Some(wait) = self.deferral_text(record) {
+            return explain(Cause::Deferred, format!("The job could start, but {wait}"));
+        }
+        if record.groups.is_some() {
+            let text =
+                format!("The job starts when all of its groups have room ({})", self.gathering(record));
+            return explain(Cause::Gathering, text);
+        }
+        if record.group_of.is_some() {
+            return explain(Cause::Gathering, "The group waits for the other groups of its job".into());
+        }
+        let lack = why::exhausted_quota(&record.spec.tenant, rows)?;
+        explain(
+            Cause::of_wait(lack).unwrap_or(Cause::Quota),
+            format!("The job waits for the quota of {lack}"),
+        )
+    }
+}
+
+fn is_backing_off(cx: &Context, record: &JobRecord, last: &AttemptSummary) -> bool {
+    let until = last.ended_at.map_or(0, |ended| ended.0.saturating_add(record.hold.as_millis()));
+    record.hold > Span::ZERO && cx.now.wall.0 < until && !could_not_start(last)
+}
+
+fn could_not_start(attempt: &AttemptSummary) -> bool {
+    matches!(attempt.outcome, Some(Outcome::NotStarted(_) | Outcome::Refused(_)))
+}
+
+/// The newest attempt at this cluster, if neither it nor any later one that has ended could be started.
+fn failed_start<'a>(record: &'a JobRecord, cluster: &PeerName) -> Option<&'a AttemptSummary> {
+    let ended = record.attempts.iter().rev().filter(|attempt| attempt.outcome.is_some());
+    ended.take_while(|attempt| could_not_start(attempt)).find(|attempt| attempt.cluster == *cluster)
+}
+
+/// What no cluster and no wait for a turn can make up for.
+fn barred(cx: &Context, quota: &Quota, record: &JobRecord) -> Option<Explanation> {
+    let explain = |cause, text: String| Some(Explanation::new(cause, record, text));
+    let named = &record.spec.placement.clusters;
+    // A view without this peer is not loaded yet.
+    let is_loaded = cx.view.members.contains_key(&cx.cfg.name);
+    if is_loaded && !named.is_empty() && !named.iter().any(|name| cx.view.members.contains_key(name)) {
+        let verb = if named.len() == 1 { "has" } else { "have" };
+        let text = format!("The job may run only at {}, which {verb} left the mesh", listed(named));
+        return Some(Explanation::at(Cause::ClusterRemoved, record, named.clone(), text));
+    }
+    if let Some(why) = quota.never_fits(&record.spec) {
+        let cause = Cause::of_wait(&why).unwrap_or(Cause::QuotaTooSmall);
+        return explain(cause, format!("The job cannot start, because {why}"));
+    }
+    if let Some(why) = lacks_code(cx, record) {
+        let array = record.array_of.and_then(|of| cx.acceptor.job_shared(&of.parent));
+        let code = array.as_deref().unwrap_or(record).files.tree(Role::Code);
+        let cause =
+            if code.is_some_and(|code| code.durable) { Cause::CodeUnavailable } else { Cause::CodeCopying };
+        return explain(cause, format!("The job waits, because {why}"));
+    }
+    let why = files::checkpoints::waits(cx.view, cx.acceptor, record)?;
+    if record.files.checkpointing.saving.or(record.files.collecting).is_some() {
+        return explain(Cause::StillRecording, format!("The job waits, because {why}"));
+    }
+    explain(Cause::CheckpointUnavailable, format!("The job waits, because {why}"))
+}
+
+/// The causes of a job that has a cluster: it has not started there yet, or is to leave.
+fn of_placed(cx: &Context, record: &JobRecord, rows: &[Candidate]) -> Vec<Explanation> {
+    let Some(at) = record.placement.as_ref().map(|placement| &placement.cluster) else { return Vec::new() };
+    if let Some(to) = record.queues_to_move(cx.view).filter(|_| record.queued_successor().is_none()) {
+        let text = format!("The job stays at {at} until {to} has room for it");
+        let mut causes = vec![Explanation::at(Cause::MoveWaits, record, vec![at.clone()], text)];
+        let target: Vec<&Candidate> = rows.iter().filter(|row| row.cluster == *to).collect();
+        causes.extend(at_clusters(cx, record, &target));
+        return causes;
+    }
+    if record.state != JobState::Placed {
+        return Vec::new();
+    }
+    // Between two tries at a cluster, the cause stays the same.
+    let earlier = failed_start(record, at).and_then(|attempt| Explanation::of_attempt(record, attempt));
+    let starting = || {
+        Explanation::at(
+            Cause::Starting,
+            record,
+            vec![at.clone()],
+            format!("The job is being started at {at}"),
+        )
+    };
+    vec![earlier.unwrap_or_else(starting)]
+}
+
+/// One explanation for each cause, in the order of the rows. What only a new job can mend comes last.
+fn at_clusters(cx: &Context, record: &JobRecord, rows: &[&Candidate]) -> Vec<Explanation> {
+    let mut groups: Vec<(Obstacle, Vec<PeerName>)> = Vec::new();
+    for row in rows {
+        let Some(found) = obstacle(cx, record, row) else { continue };
+        let Some((shared, clusters)) = groups.iter_mut().find(|(other, _)| other.cause == found.cause) else {
+            groups.push((found, vec![row.cluster.clone()]));
+            continue;
+        };
+        clusters.push(row.cluster.clone());
+        if shared.sentence != found.sentence {
+            shared.sentence = format!("At {AT}, {}", found.cause.clause());
+        }
+    }
+    groups.sort_by_key(|(obstacle, _)| obstacle.cause.fault() == Fault::Job);
+    let explain = |(Obstacle { cause, sentence }, clusters): (Obstacle, Vec<PeerName>)| {
+        let text = sentence.replacen(AT, &listed(&clusters), 1);
+        Explanation::at(cause, record, clusters, text)
+    };
+    groups.into_iter().map(explain).collect()
+}
+
+fn obstacle(cx: &Context, record: &JobRecord, row: &Candidate) -> Option<Obstacle> {
+    let is_aside = |reason: &Reason| {
+        matches!(reason, Reason::ClaimStands { .. } | Reason::RestsAfter { .. })
+            || reason.cause() == Cause::OnDemand
+    };
+    // A silent cluster also counts as one that refuses requests.
+    let is_silent = |reason: &&Reason| matches!(reason, Reason::Lost | Reason::Suspect);
+    let lasting =
+        row.reasons.iter().find(|reason| !reason.passing()).or_else(|| row.reasons.iter().find(is_silent));
+    let Some(reason) = lasting.or_else(|| row.reasons.iter().find(|reason| !is_aside(reason))) else {
+        return unreported(record, row);
+    };
+    if *reason == Reason::Lost
+        && disk_hangs(cx.view.members.get(&row.cluster).and_then(|member| member.report.as_deref()))
+    {
+        return Some(Obstacle {
+            cause: Cause::DiskHangs,
+            sentence: format!("At {AT}, {}", Cause::DiskHangs.clause()),
+        });
+    }
+    if let Reason::GpusBusy { wanted, .. } = reason
+        && let Some(usable) = usable_gpus(cx, record, &row.cluster).filter(|usable| usable < wanted)
+    {
+        let sentence =
+            format!("At {AT}, the job needs {wanted} of the GPUs, and all but {usable} are unavailable");
+        return Some(Obstacle { cause: Cause::GpusUnavailable, sentence });
+    }
+    let mut cause = reason.cause();
+    if cause == Cause::Refused && record.failed_starts().any(|(at, _)| *at == row.cluster) {
+        cause = Cause::StartFailed;
+    }
+    Some(Obstacle { cause, sentence: reason.sentence(AT) })
+}
+
+/// What is in the way at a cluster whose report shows nothing.
+fn unreported(record: &JobRecord, row: &Candidate) -> Option<Obstacle> {
+    if let Some(attempt) = failed_start(record, &row.cluster)
+        && let Some(Outcome::NotStarted(why) | Outcome::Refused(why)) = &attempt.outcome
+    {
+        let sentence = Reason::Refused { why: why.clone() }.sentence(AT);
+        return Some(Obstacle { cause: Cause::of_attempt(attempt)?, sentence });
+    }
+    if row.fits_now {
+        return None;
+    }
+    row.reasons.first().map(|reason| Obstacle { cause: reason.cause(), sentence: reason.sentence(AT) })
+}
+
+/// How many suitable GPUs of a cluster take jobs, if some do not.
+fn usable_gpus(cx: &Context, record: &JobRecord, cluster: &PeerName) -> Option<u64> {
+    let queue = cx.view.members.get(cluster)?.report.as_ref()?.queue.as_ref()?;
+    let mut all = 0;
+    let mut unavailable = 0;
+    for (model, total) in &queue.gpus_total {
+        if model_does(Some(model), &record.spec.resources) {
+            all += u64::from(*total);
+            unavailable += u64::from(Unusable::Unavailable.count(queue, model));
+        }
+    }
+    (unavailable > 0).then(|| all.saturating_sub(unavailable))
+}
