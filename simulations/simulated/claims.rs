@@ -54,8 +54,6 @@ struct Net {
     /// Gbit/s between all clusters.
     gbps: u64,
     work: Span,
-    /// How every attempt ends.
-    outcome: Outcome,
     /// Clusters that never start what they were given.
     dies_on_start: BTreeSet<PeerName>,
     replies: BTreeMap<u64, ClientResponse>,
@@ -99,7 +97,6 @@ impl Net {
             believed: BTreeMap::new(),
             gbps: 1,
             work: Span::secs(5),
-            outcome: Outcome::Exited(0),
             dies_on_start: BTreeSet::new(),
             replies: BTreeMap::new(),
             claims: BTreeMap::new(),
@@ -228,7 +225,7 @@ impl Net {
                 Event::Ended(peer, key) => {
                     let at = self.now().wall;
                     let ended =
-                        BackendEvent::Ended { key, outcome: self.outcome.clone(), started_at: Some(at), at };
+                        BackendEvent::Ended { key, outcome: Outcome::Exited(0), started_at: Some(at), at };
                     self.input(&peer, Input::Backend(ended));
                 }
             }
@@ -389,18 +386,6 @@ fn a_cluster_that_always_refuses_costs_a_round_trip_and_is_left_alone() {
         more("bad2"),
         more("bad3")
     );
-}
-
-#[test]
-fn a_cluster_that_keeps_giving_a_job_back_is_not_said_to_be_able_to_start_it() {
-    let mut net = Net::new(&[("a", 1)]);
-    net.work = Span::millis(1);
-    net.outcome = Outcome::Refused("the disk has no free inodes".into());
-    let job = net.submit("a", "resources: {gpus: 1}");
-    net.run(Span::secs(20));
-    net.state_within(job, JobState::Pending, Span::secs(5));
-    let why = net.why(job);
-    assert!(!why.clusters[0].fits_now && !why.summary.contains("could start it now"), "{why:?}");
 }
 
 #[test]

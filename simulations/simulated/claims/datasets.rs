@@ -58,7 +58,7 @@ impl Net {
         self.input(at, Input::Data(DataEvent::Prefetched { ticket, part }));
     }
 
-    pub(super) fn why(&mut self, job: JobId) -> WhyReport {
+    fn why(&mut self, job: JobId) -> WhyReport {
         let owner = self.record(job).homes()[0].peer.clone();
         self.input(&owner, Input::Client { token: 0, request: ClientRequest::Why { job } });
         self.run(Span::millis(100));

@@ -57,7 +57,6 @@ pub struct State {
     /// How long ago a peer was heard, and measured its links; others: at the beginning of time.
     pub heard_ago: BTreeMap<PeerName, Span>,
     pub isolated: bool,
-    /// Its own disk hangs, so its core takes no request.
     pub disk_hangs: bool,
     /// Regions; others have one of their own.
     pub regions: BTreeMap<PeerName, String>,

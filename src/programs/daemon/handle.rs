@@ -417,7 +417,6 @@ impl PeerHandle for DaemonHandle {
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         if self.is_witness() { None } else { self.parts.backend.isolation() }
     }
-
     fn hidden_by_users(&self) -> Vec<PathBuf> {
         if self.is_witness() { Vec::new() } else { self.parts.backend.hidden_by_users() }
     }

@@ -248,6 +248,22 @@ fn assert_predicts_no_start(report: &WhyReport, reason: &str) {
 }
 
 #[test]
+fn a_cluster_that_keeps_giving_a_job_back_is_not_said_to_be_able_to_start_it() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 0), ("c", 0)]);
+    let id = mesh.submit("a", at_a(1, 50));
+    for _ in 0..30 {
+        let now = mesh.now;
+        for (_, end) in mesh.sites.get_mut(&name("a")).expect("a site").runs.values_mut() {
+            *end = Some((now, Outcome::Refused("the disk has no free inodes".into())));
+        }
+        mesh.run(Span::secs(1));
+    }
+    let report = mesh.explained(id);
+    assert_eq!(report.state, Some(JobState::Pending), "{report:#?}");
+    assert!(report.clusters.iter().all(|row| !row.fits_now), "{report:#?}");
+}
+
+#[test]
 fn an_exhausted_quota_is_the_first_reason_wherever_the_job_queues() {
     // The job queues where its tenant runs and GPUs are short, or where its tenant has never had a share.
     for wanted in [vec![], vec![name("b")]] {
