@@ -48,11 +48,11 @@ impl Site {
         }
     }
 
-    /// The job's first attempt has a folder in `attempts`, `work` and `checkpoints`.
-    fn folder(&self, kind: &str, id: &str) -> PathBuf {
+    /// An attempt has a folder in `attempts`, `work` and `checkpoints`.
+    fn folder(&self, kind: &str, id: &str, epoch: u32) -> PathBuf {
         match self {
-            Self::Local(peer, _) => peer.state.join(format!("{kind}/{id}-1")),
-            Self::Agent(lab) => lab.agents[0].state.join(format!("{kind}/{id}-1000000")),
+            Self::Local(peer, _) => peer.state.join(format!("{kind}/{id}-{epoch}")),
+            Self::Agent(lab) => lab.agents[0].state.join(format!("{kind}/{id}-{epoch}000000")),
         }
     }
 
@@ -68,11 +68,15 @@ impl Site {
 
     /// Kills the peer or agent, has `stop` end the first attempt, empties these files of it, and starts again.
     fn restart(&mut self, id: &str, stop: impl FnOnce(&AttemptDir), emptied: &[&str]) {
+        self.restart_attempt(id, 1, stop, emptied);
+    }
+
+    fn restart_attempt(&mut self, id: &str, epoch: u32, stop: impl FnOnce(&AttemptDir), emptied: &[&str]) {
         match self {
             Self::Local(peer, _) => peer.kill(),
             Self::Agent(lab) => lab.agents[0].kill(),
         }
-        let dir = AttemptDir::new(self.folder("attempts", id));
+        let dir = AttemptDir::new(self.folder("attempts", id, epoch));
         stop(&dir);
         until("the guard is gone", || match starling_supervisor::guard::reaper::is_running(&dir) {
             Ok(false) => Ok(()),
@@ -81,8 +85,12 @@ impl Site {
         let mut spec = dir.spec().expect("a spec");
         spec.boot = "an earlier one".into();
         write_json(&dir.file("spec.json"), &spec).expect("written");
-        for file in ["code.manifest", "files/job.yaml"].iter().chain(emptied) {
-            fs::write(self.folder("work", id).join(file), "").expect("emptied");
+        let work = self.folder("work", id, epoch);
+        // A job in the user's folder has none.
+        if work.exists() {
+            for file in ["code.manifest", "files/job.yaml"].iter().chain(emptied) {
+                fs::write(work.join(file), "").expect("emptied");
+            }
         }
         match self {
             Self::Local(peer, _) => peer.again(),
@@ -132,6 +140,50 @@ fn a_power_cut_at_the_peer_loses_what_a_lost_cluster_does() {
 #[test]
 fn a_power_cut_at_an_agent_loses_what_a_lost_cluster_does() {
     a_power_cut_loses_what_a_lost_cluster_does(Site::agent());
+}
+
+/// The first attempt is shut down in order, and the second loses power after its commit.
+fn after_a_shutdown_and_a_power_cut(site: &mut Site, steps: &str) -> (i32, String) {
+    let run = format!(
+        "mkdir -p saves; n=$(($(cat saves/n || echo 0) + 1)); echo $n >saves/n; {steps}
+        [ $n = 3 ] && exit; $STARLING_BIN checkpoint commit --wait; echo waits $n; exec sleep 600"
+    );
+    let id = site.submit(&run, json!({ "checkpoint": "./saves" }));
+    site.restart(&id, signal_guard(Signal::TERM), &[]);
+    said(site.user().1, &id, "waits 2");
+    site.restart_attempt(&id, 2, signal_guard(Signal::KILL), &[]);
+    let waited = cli(site.user().1, &["wait", &id]);
+    (waited.code, waited.out)
+}
+
+#[test]
+fn a_lost_addition_to_an_archive_and_a_lost_deletion_make_a_result_incomplete() {
+    let steps = "echo step $n >status; echo $n >$n; tar -rf all.tar $n; rm $n
+        case $n in 1) echo x >scratch;; 2) rm scratch;; esac";
+    let (code, said) = after_a_shutdown_and_a_power_cut(&mut Site::agent(), steps);
+    assert!(code == 7 && said.contains(": all.tar, the deletion of scratch;"), "{said}");
+}
+
+#[test]
+fn lost_files_that_the_program_replaces_are_only_named() {
+    let steps = "echo step $n >status; echo $n >>train.log";
+    let (code, said) = after_a_shutdown_and_a_power_cut(&mut Site::local(), steps);
+    assert!(code == 0 && said.contains(": status; a later attempt redid them"), "{said}");
+}
+
+#[test]
+fn a_power_cut_under_a_job_in_the_users_folder_is_warned_of() {
+    let mut site = Site::local();
+    let (laptop, state) = site.user();
+    let run = "[ -e ran ] && exit; touch ran; echo waits; exec sleep 600";
+    let spec = json!({ "workdir": laptop, "run": run, "on_lost_contact": { "grace": "10s" } });
+    let id = submit_file(&laptop.join("project"), state, "job.yaml", &spec.to_string());
+    said(state, &id, "waits");
+    site.restart(&id, signal_guard(Signal::KILL), &[]);
+    for command in [&["wait", &id][..], &["job", "show", &id]] {
+        let out = cli(site.user().1, command).ok().out;
+        assert!(out.contains("the machine of attempt 1 went down"), "{out}");
+    }
 }
 
 /// Only the code, which nobody syncs, is emptied.

@@ -7,7 +7,7 @@ use starling_base::{Home, WallTime};
 
 use crate::JobRecord;
 use crate::extension::{Amendment, RecordPart};
-use crate::files::{CheckpointChange, OutputsChange, Role, StoredTree, Tree, holders};
+use crate::files::{CheckpointChange, FilesNote, OutputsChange, Role, StoredTree, Tree, holders};
 use crate::recovery::next_generation;
 use crate::report::View;
 
@@ -75,9 +75,7 @@ pub fn restored(
 fn without_hand_over(old: &JobRecord) -> Result<JobRecord, String> {
     let mut record = JobRecord { sealed: None, ..old.clone() };
     if let Some(epoch) = record.files.checkpointing.saving {
-        let note = Some(format!(
-            "the last snapshot of attempt {epoch} was not stored yet when the backup was taken"
-        ));
+        let note = Some(FilesNote::SnapshotAfterBackup(epoch).sentence());
         record =
             record.apply(&CheckpointChange::Saved { epoch, note }.into()).map_err(|why| why.to_string())?;
     }

@@ -5,11 +5,12 @@ use std::{fs, io};
 use starling_os::disk::DiskSpace;
 use starling_os::shared_folder;
 
-use crate::last::TAKEN;
 use crate::{SPOOL, Spool};
 
 /// Holds `true`. Renaming it sets a flag on a disk that has no room for a new one.
 pub(crate) const SPARE_FLAG: &str = "spare-flag";
+/// Set if the last snapshot must not be taken.
+pub(crate) const FORGONE: &str = "last-forgone";
 /// The bytes that the store of checkpoints leaves free.
 const RESERVE: &str = "reserve";
 
@@ -42,6 +43,11 @@ impl Spool {
     pub fn forgo_last(&self) -> io::Result<()> {
         let values = self.open(SPOOL)?;
         // An older peer has made no spare flag.
-        fs::rename(values.at(SPARE_FLAG), values.at(TAKEN)).or_else(|_| values.set(TAKEN, &true))
+        fs::rename(values.at(SPARE_FLAG), values.at(FORGONE)).or_else(|_| values.set(FORGONE, &true))
+    }
+
+    /// Whether [`Self::forgo_last`] was called.
+    pub fn has_forgone_last(&self) -> bool {
+        self.open(SPOOL).is_ok_and(|values| values.get::<bool>(FORGONE).is_some())
     }
 }

@@ -12,8 +12,8 @@ use starling_base::{Epoch, Home, Instant, JobId, Span};
 use starling_model::extension::Amendment;
 use starling_model::feature::Feature;
 use starling_model::files::{
-    AttemptOutputs, COPIES, CheckpointChange, FilesChange, OutputsChange, RECORD_ROOM_BYTES, Restriction,
-    SmallLogs, holders,
+    AttemptOutputs, COPIES, CheckpointChange, FilesChange, FilesNote, OutputsChange, RECORD_ROOM_BYTES,
+    Restriction, SmallLogs, holders,
 };
 use starling_model::record::{Birth, Change, RECORD_BYTES_MAX};
 use starling_model::report::MemberView;
@@ -177,8 +177,7 @@ impl Collector {
 
     pub fn snapshots_finished(&mut self, cx: &mut Context, key: AttemptKey, problem: Option<String>) {
         if let Some((_, phase @ Phase::Saving)) = self.0.get_mut(&key) {
-            let note = problem
-                .map(|why| format!("the last snapshot of attempt {} was not stored: {why}", key.epoch));
+            let note = problem.map(|why| FilesNote::SnapshotFailed(key.epoch, &why).sentence());
             *phase = Phase::Saved { note, retry: Some(cx.now.mono) };
             self.advance(cx, key);
         }

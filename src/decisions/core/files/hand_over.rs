@@ -2,7 +2,7 @@
 
 use starling_base::{Epoch, Span};
 use starling_model::extension::Amendment;
-use starling_model::files::{CheckpointChange, OutputsChange, StoredTree};
+use starling_model::files::{CheckpointChange, FilesNote, OutputsChange, StoredTree};
 use starling_model::report::{Liveness, View};
 use starling_model::{JobRecord, pause};
 use starling_protocol::data::EarlierOutputs;
@@ -92,8 +92,7 @@ pub(super) fn expire(cx: &mut Context, record: &JobRecord, epoch: Epoch, waited:
 
 fn give_up(cx: &mut Context, record: &JobRecord, epoch: Epoch, why: String) {
     if record.files.checkpointing.saving == Some(epoch) {
-        let note =
-            Some(format!("the cluster of attempt {epoch} did not hand over its last snapshots in time"));
+        let note = Some(FilesNote::SnapshotOverdue(epoch).sentence());
         cx.propose(
             &record.birth,
             Task::Job(CheckpointChange::Saved { epoch, note }.into()),

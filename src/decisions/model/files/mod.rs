@@ -18,6 +18,7 @@ mod health;
 pub mod holders;
 mod locality;
 mod logs;
+mod notes;
 mod outputs;
 #[cfg(test)]
 mod outputs_tests;
@@ -43,6 +44,8 @@ pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use health::{CopyFault, Custody, loss};
 pub use locality::dataset_sources;
 pub use logs::SmallLogs;
+#[doc(hidden)]
+pub use notes::FilesNote;
 pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
@@ -51,7 +54,7 @@ pub use salvage::{FilesBackup, Salvage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};
-pub use unsaved::{Unsaved, UnsavedFile, UnsavedOutputs};
+pub use unsaved::{HiddenFile, Unsaved, UnsavedFile, UnsavedOutputs};
 
 use crate::{JobRecord, JobSpec};
 

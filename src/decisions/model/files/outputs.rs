@@ -11,8 +11,8 @@ use starling_base::{CompactCollect, CompactSort, Epoch, Home, TreeId};
 
 use super::holders::Plan;
 use super::{
-    CheckpointChange, CheckpointId, Files, FilesChange, FilesSpec, NOTE_BYTES_MAX, Role, Snapshot,
-    StoredTree, Tree, Unsaved, UnsavedFile, UnsavedOutputs,
+    CheckpointChange, CheckpointId, Files, FilesChange, FilesSpec, HiddenFile, NOTE_BYTES_MAX, Role,
+    Snapshot, StoredTree, Tree, Unsaved, UnsavedFile, UnsavedOutputs,
 };
 use crate::extension::RecordPart;
 use crate::record::Refused;
@@ -75,8 +75,10 @@ pub struct AttemptOutputs {
     pub note: Option<String>,
     /// With [`Shortfall::LeftBehind`]: a tree with all of the attempt's files, which only its cluster serves.
     pub left: Option<Tree>,
-    /// The [keys](UnsavedFile::key) of what the attempt wrote itself, if it may follow one that was lost.
+    /// The [keys](UnsavedFile::key) of what the attempt wrote or deleted, if it may follow one that was lost.
     pub written: Vec<u32>,
+    /// The earlier outputs that it did not get, and whose names its own files have.
+    pub hidden: Vec<HiddenFile>,
 }
 
 impl AttemptOutputs {
@@ -164,6 +166,9 @@ pub(super) struct OutputsHistory {
     /// Those outputs at its newest snapshot.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_files: Vec<UnsavedFile>,
+    /// The [outputs](UnsavedFile::path) that some attempt was seen to replace, the newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<u32>,
     /// The newest attempt that had unsaved logs at a snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unsaved_logs: Option<Epoch>,
@@ -360,6 +365,7 @@ impl JobRecord {
                     (unsaved.kind == Unsaved::Files).then(|| known.unwrap_or(snapshot.sequence)),
                 ));
                 history.unsaved_files = UnsavedFile::bounded(&unsaved.files);
+                history.learn_from(&unsaved.files);
                 history.unsaved_logs =
                     history.unsaved_logs.max((unsaved.kind == Unsaved::Logs).then_some(*epoch));
                 self.set_part(&history);
@@ -392,6 +398,7 @@ impl JobRecord {
 
     fn hand_over(&mut self, epoch: Epoch, outputs: &AttemptOutputs, from: &Home, plan: &Plan) {
         let mut history = self.judged_before(epoch);
+        let outputs = &history.judge_hidden(epoch, outputs);
         let is_all = self.state.is_final() && epoch == self.epoch && self.files.outputs().is_none();
         let is_plain = is_all && history == OutputsHistory::default() && outputs.note.is_none();
         self.files.collecting.take_if(|awaited| *awaited == epoch);
@@ -415,7 +422,7 @@ impl JobRecord {
         history.listed = self.listed_after(&history, epoch, outputs);
         if let Some(tree) = outputs.tree {
             for gap in history.gaps.iter_mut().filter(|gap| gap.epoch < epoch) {
-                if gap.make_up(&outputs.written) && epoch == history.reported {
+                if gap.make_up(&outputs.written, &history.replaced) && epoch == history.reported {
                     self.files.outputs_note.get_or_insert_with(|| gap.why.clone());
                 }
             }

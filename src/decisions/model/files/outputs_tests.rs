@@ -153,8 +153,8 @@ fn a_failover_loses_outputs_only_if_the_restored_checkpoint_lacks_some() {
 
 #[test]
 fn lost_files_are_named_and_count_only_until_they_are_written_again() {
-    let files = [("best.pt", 1), ("plot.png", 2)]
-        .map(|(name, key)| UnsavedFile { name: name.into(), key: Some(key) });
+    let files =
+        [("best.pt", 1), ("plot.png", 2)].map(|(name, key)| UnsavedFile::other(name.into(), Some(key)));
     let unsaved = UnsavedOutputs { kind: Unsaved::Files, files: files.into() };
     let after = |written: &[u32]| {
         let mut job = Job::new("checkpoint: auto");
@@ -165,12 +165,76 @@ fn lost_files_are_named_and_count_only_until_they_are_written_again() {
     assert!(after(&[3]).0.unwrap().contains(": best.pt, plot.png; name their folder"));
     assert!(after(&[1]).0.unwrap().contains(": plot.png; name their folder"));
     assert!(
-        matches!(after(&[1, 2]), (None, remark) if remark.contains("plot.png; a later attempt wrote them"))
+        matches!(after(&[1, 2]), (None, remark) if remark.contains("plot.png; a later attempt redid them"))
     );
 
     let mut job = Job::new("checkpoint: auto");
     job.start().snapshot(1, unsaved).snapshot(2, Unsaved::Nothing).lose();
     assert!(job.start().exit(0).hand_over(2, &[]).is_complete(), "the job had deleted them itself");
+}
+
+/// One unsaved file, whose path has the key 1.
+fn status(key: Option<u32>) -> UnsavedOutputs {
+    let file = UnsavedFile { name: "status".into(), key, path: Some(1) };
+    UnsavedOutputs { kind: Unsaved::Files, files: vec![file] }
+}
+
+#[test]
+fn what_a_later_attempt_shows_of_a_file_counts_for_its_lost_version() {
+    let is_complete = |later: Option<u32>, written: &[u32]| {
+        let mut job = Job::new("checkpoint: auto");
+        job.start().snapshot(1, status(Some(5))).lose().start().snapshot(1, status(later)).exit(0);
+        job.report(2, AttemptOutputs { written: written.into(), ..AttemptOutputs::whole(Some(tree(2))) });
+        job.is_complete()
+    };
+    assert!(is_complete(Some(6), &[1, 5]) && !is_complete(Some(6), &[1, 6]));
+    assert!(is_complete(Some(1), &[1, 6]), "it was seen to replace the file");
+    assert!(!is_complete(None, &[1, 5]), "it was seen to add to the file");
+}
+
+#[test]
+fn a_file_that_was_begun_again_spoils_the_result_only_if_it_may_accumulate() {
+    for (first, second, is_log, is_complete) in [
+        (Some(1), Some(6), false, true),
+        (Some(6), Some(1), false, true),
+        (Some(6), Some(5), false, true),
+        (Some(6), Some(6), false, false),
+        (Some(1), None, false, false),
+        (None, None, true, true),
+    ] {
+        let mut job = Job::new("checkpoint: auto");
+        job.start().snapshot(1, status(first)).exit(1).hand_over(1, &[]);
+        job.start().snapshot(1, status(second)).exit(0);
+        let mut outputs = AttemptOutputs::whole(Some(tree(2)));
+        outputs.includes.push(tree(1).id);
+        outputs.hidden.push(HiddenFile { name: "status".into(), path: 1, keys: vec![1, 5], is_log });
+        assert_eq!(job.report(2, outputs).is_complete(), is_complete, "{first:?} {second:?}");
+        assert!(job.0.files.outputs_note.is_some_and(|note| note.contains("status")));
+    }
+}
+
+#[test]
+fn a_machine_that_went_down_is_remarked_on_if_the_job_writes_to_storage_of_its_own() {
+    let remarks = |keys: &str, why: &str| {
+        let mut job = Job::new(keys);
+        let outcome = Outcome::Stopped(why.into());
+        job.start();
+        job.apply(Change::Close {
+            epoch: Epoch(1),
+            outcome,
+            started_at: None,
+            at: AT,
+            note: None,
+            nodes: None,
+        });
+        assert!(job.hand_over(1, &[]).start().exit(0).hand_over(2, &[1]).is_complete());
+        job.0.result_remarks().concat()
+    };
+    let rebooted = "the machine was restarted";
+    assert!(remarks("workdir: /home/a", rebooted).contains("went down while it ran, so the last files"));
+    assert!(remarks("volumes: [scratch]", rebooted).contains("in the volume scratch may be empty"));
+    assert!(remarks("volumes: [scratch]", "node failure").starts_with("if the machine of attempt 1"));
+    assert_eq!(remarks("volumes: [scratch]", "preempted") + &remarks("", rebooted), "");
 }
 
 #[test]
@@ -236,7 +300,8 @@ fn what_an_older_version_does_to_the_outputs_is_noticed() {
 fn the_stored_history_keeps_its_form() {
     let stored = serde_json::json!({
         "reported": 3, "judged": 3, "lost": 1, "unsaved_from": [3, 2], "unstored_snapshot": 1,
-        "unsaved_logs": 3, "has_new_code": true,
+        "unsaved_logs": 3, "replaced": [7], "unsaved_files": [{"name": "a", "key": 8, "path": 7}],
+        "has_new_code": true,
         "listed": [{"epoch": 2, "included_in": 3, "only_kept": true}, {"epoch": 3}],
         "gaps": [{"epoch": 3, "kind": "left_behind", "why": "full", "left": [home("c"), TREE]}],
     });

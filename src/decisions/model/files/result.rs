@@ -4,10 +4,12 @@ use std::path::Path;
 
 use starling_base::{CompactSort, Epoch};
 
-use super::assessment::{Assessment, Assessments};
+use super::assessment::Assessments;
 use super::logs::LogsInRecord;
+use super::notes::{self, NoteKind};
 use super::outputs::{Gap, OutputsHistory, Shortfall, not_handed_over};
 use super::{Role, StoredTree, TreeCopy};
+use crate::cause::Cause;
 use crate::extension::RecordPart;
 use crate::{AttemptSummary, JobRecord, JobSpec, Outcome};
 
@@ -39,26 +41,6 @@ impl ResultLayer {
     pub fn includes(&self, path: &Path) -> bool {
         let lies_in = |folders: &[String]| folders.iter().any(|folder| path.starts_with(folder));
         (self.only.is_empty() || lies_in(&self.only)) && !lies_in(&self.except)
-    }
-}
-
-/// What a peer of an older version meant by a note, for which it kept only words.
-#[derive(PartialEq)]
-enum OlderNote {
-    RanInPlace,
-    UnstoredSnapshot,
-    Other,
-}
-
-fn classify(note: &str, epoch: Epoch) -> OlderNote {
-    let unstored =
-        [format!("the last snapshot of attempt {epoch} "), format!("the cluster of attempt {epoch} ")];
-    if note.starts_with("it ran in place") {
-        OlderNote::RanInPlace
-    } else if unstored.iter().any(|start| note.starts_with(start)) {
-        OlderNote::UnstoredSnapshot
-    } else {
-        OlderNote::Other
     }
 }
 
@@ -104,7 +86,39 @@ impl JobRecord {
     /// What earlier attempts may have lost without making the result incomplete.
     pub fn result_remarks(&self) -> Vec<String> {
         let harmless = |gap: &Gap| !self.spoils_result(gap) && gap.kind != Shortfall::Absent;
-        self.gaps().into_iter().filter(harmless).map(|gap| gap.why).collect()
+        self.gaps().into_iter().filter(harmless).map(|gap| gap.why).chain(self.damage_in_place()).collect()
+    }
+
+    /// Starling neither syncs nor restores the user's own storage, so it can only warn of a machine that went down.
+    fn damage_in_place(&self) -> Option<String> {
+        let mut places = Vec::new();
+        if self.spec.code().is_none() {
+            places.extend(self.spec.workdir.clone());
+        }
+        if self.spec.checkpointing().is_none() {
+            let own = self.spec.checkpoint.iter().filter(|own| !own.path.is_empty());
+            places.extend(own.map(|own| own.path.clone()));
+        }
+        places.extend(self.spec.requirements.volumes.iter().map(|name| format!("the volume {name}")));
+        if places.is_empty() {
+            return None;
+        }
+        let ended = |how: fn(&Outcome) -> bool| {
+            self.started_attempts().rfind(|attempt| attempt.outcome.as_ref().is_some_and(how))
+        };
+        let cause = match ended(|outcome| Cause::NodeRebooted.stopped(outcome)) {
+            Some(attempt) => format!("the machine of attempt {} went down while it ran, so", attempt.epoch),
+            None => {
+                let failed =
+                    ended(|outcome| *outcome == Outcome::Lost || Cause::NodeFailure.stopped(outcome))?;
+                format!("if the machine of attempt {} lost power,", failed.epoch)
+            }
+        };
+        Some(format!(
+            "{cause} the last files that it wrote in {} may be empty or cut short; check them, because Starling \
+             does not restore them",
+            places.join(" and ")
+        ))
     }
 
     /// The trees that make up the result. Where they have the same path, a later one wins. A complete result has one.
@@ -167,12 +181,7 @@ impl JobRecord {
     /// Whether this attempt came as far as a save, which it left torn and which was therefore not stored.
     pub(crate) fn ended_during_a_save(&self, epoch: Epoch) -> bool {
         self.part::<OutputsHistory>().unstored_snapshot == Some(epoch)
-            && self
-                .files
-                .checkpointing
-                .note
-                .as_ref()
-                .is_some_and(|note| note.contains(Assessment::ENDED_DURING_A_SAVE))
+            && self.files.checkpointing.note.as_deref().is_some_and(notes::blames_a_torn_save)
     }
 
     /// Notes that the job's checkpoint is older than this attempt's last save.
@@ -206,7 +215,7 @@ impl JobRecord {
         let epoch = self.started_attempts().next_back()?.epoch;
         let note = self.files.checkpointing.note.clone();
         let noted = self.part::<OutputsHistory>().unstored_snapshot == Some(epoch);
-        note.filter(|note| classify(note, epoch) == OlderNote::UnstoredSnapshot)
+        note.filter(|note| NoteKind::of(note, epoch) == NoteKind::UnstoredSnapshot)
             .or_else(|| noted.then(|| format!("the last snapshot of attempt {epoch} was not stored")))
     }
 
@@ -230,7 +239,7 @@ impl JobRecord {
                     history.add_gap(*epoch, Shortfall::Lost, note.unwrap_or(&lost))
                 }
                 (Some(Outcome::Lost), _) if !has_tree => history.add_gap(*epoch, Shortfall::Lost, &lost),
-                (_, Some(note)) if classify(note, *epoch) != OlderNote::RanInPlace => {
+                (_, Some(note)) if NoteKind::of(note, *epoch) != NoteKind::RanInPlace => {
                     history.add_gap(*epoch, Shortfall::Dropped, note);
                 }
                 (Some(Outcome::Stopped(_)), None) if !has_tree => {

@@ -65,36 +65,118 @@ async fn a_resumed_attempt_has_its_outputs_and_takes_kept_folders_from_the_check
     assert_eq!((outputs.includes, outputs.shortfall), (vec![earlier[0].tree.id], None));
 }
 
-#[tokio::test]
-async fn a_later_attempt_makes_up_only_for_the_files_that_it_writes_anew() {
-    let spec = keeping(job(None, &["."]), "saves");
-    let attempt = async |own: &str| {
-        let mut desk = Desk::new(true);
-        let earlier = desk.earlier(&[("restored", "0")]).await;
-        let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
-        ["best", "rows", own].iter().for_each(|name| write(&folder.join(name), "1"));
-        write(&folder.join("runs.db"), "SQLite format 3\0");
-        (desk, folder, earlier)
-    };
-    let (lost, folder, _) = attempt("restored").await;
-    let look =
-        || unsaved::OutputBaseline::has_changed(&lost.backend.workspace.spool(key(1))).expect("known").files;
-    fs::File::open(folder.join("restored"))
-        .and_then(|file| file.set_modified(std::time::UNIX_EPOCH))
-        .expect("set");
-    look();
-    write(&folder.join("best"), "22");
-    write(&folder.join("rows"), "12");
-    let (later, _, earlier) = attempt("other").await;
-    let written = later.collect(1, &spec, &earlier).await.written;
-    let missing = look().into_iter().filter(|file| file.key.is_none_or(|key| !written.contains(&key)));
-    assert_eq!(Vec::from_iter(missing.map(|file| file.name)), ["restored", "rows", "runs.db"]);
+/// Writes a file, or deletes it for no content. The write ends `took` seconds after the file was made.
+fn change(folder: &Path, (name, content, took): (&str, &str, u64)) {
+    let path = folder.join(name);
+    if content.is_empty() {
+        return fs::remove_file(path).expect("deleted");
+    }
+    write(&path, content);
+    let file = fs::File::open(path).expect("a file");
+    let made = file.metadata().and_then(|meta| meta.created()).expect("a time");
+    file.set_modified(made + std::time::Duration::from_secs(took)).expect("set");
+}
 
-    let many: Vec<PathBuf> = (0..40).map(|n| format!("cache/{n}").into()).collect();
-    many.iter().for_each(|path| write(&folder.join(path), ""));
-    let whole =
-        look().into_iter().find(|file| file.name == "cache/").and_then(|file| file.key).expect("a key");
-    assert!(unsaved::keys(&many).contains(&whole) && !unsaved::keys(&many[1..]).contains(&whole));
+/// What stays lost if an attempt makes these changes, with a snapshot after each list, and the next one makes `later`.
+async fn still_lost(
+    restored: &[(&str, &str)],
+    lost: &[&[(&str, &str, u64)]],
+    later: &[(&str, &str, u64)],
+) -> Vec<String> {
+    let attempt = async || {
+        let mut desk = Desk::new(true);
+        let spec = keeping(job(desk.code().await, &[]), "saves");
+        let earlier = desk.earlier(restored).await;
+        let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
+        (desk, spec, folder, earlier)
+    };
+    let (desk, _, folder, _) = attempt().await;
+    let mut files = Vec::new();
+    for changes in lost {
+        for one in *changes {
+            change(&folder, *one);
+        }
+        let spool = desk.backend.workspace.spool(key(1));
+        files = unsaved::OutputBaseline::has_changed(&spool).expect("known").files;
+    }
+    let (desk, spec, folder, earlier) = attempt().await;
+    for one in later {
+        change(&folder, *one);
+    }
+    let written = desk.collect(1, &spec, &earlier).await.written;
+    files.retain(|file| file.key.is_none_or(|key| !written.contains(&key)));
+    files.into_iter().map(|file| file.name).collect()
+}
+
+#[tokio::test]
+async fn a_later_attempt_makes_up_only_for_the_files_that_it_demonstrably_writes_anew() {
+    let tar = |members: &str| format!("{members:\0<10240}");
+    let [first, with_lost, with_later] = ["a", "ab", "ac"].map(tar);
+    let restored = [("all.tar", &*first), ("status", "step 1"), ("untouched", "old")];
+    let lost: [&[_]; 2] = [
+        &[("best", "0.5", 1), ("rows", "1\n", 0), ("info", "at 10:00", 0), ("first-row", "1\n", 0)],
+        &[
+            ("all.tar", &*with_lost, 2),
+            ("status", "step 2", 2),
+            ("untouched", "new", 2),
+            ("best", "0.4", 2),
+            ("rows", "1\n2\n", 2),
+            ("download", "same", 2),
+            ("seen-once", "1\n2\n", 2),
+        ],
+    ];
+    let later = [
+        ("all.tar", &*with_later, 2),
+        ("status", "all done", 2),
+        ("best", "0.25", 2),
+        ("rows", "3\n4\n", 2),
+        ("info", "at 11:30", 0),
+        ("first-row", "2\n3\n", 2),
+        ("download", "same", 2),
+        ("seen-once", "3\n4\n", 2),
+    ];
+    let missing = still_lost(&restored, &lost, &later).await;
+    assert_eq!(missing, ["all.tar", "first-row", "rows", "seen-once", "untouched"]);
+}
+
+#[tokio::test]
+async fn a_folder_is_made_up_for_by_all_of_its_files_unless_one_accumulates() {
+    let mut names = Vec::from_iter((0..3).map(|n| format!("cache/{n}")));
+    names.extend((0..20).map(|n| format!("many/{n}")));
+    let all: Vec<_> = names.iter().map(|name| (name.as_str(), "1", 0)).collect();
+    let other = [("other", "x")];
+    assert_eq!(still_lost(&other, &[&all], &all[..3]).await, ["many/"]);
+    assert_eq!(still_lost(&other, &[&all], &all[..2]).await, ["cache/", "many/"]);
+    assert_eq!(still_lost(&other, &[&all, &[("cache/1", "12", 1)]], &all[..3]).await, ["cache/1", "many/"]);
+}
+
+#[tokio::test]
+async fn a_lost_deletion_counts_until_a_later_attempt_repeats_it() {
+    let restored = ["a", "b", "c", "d", "e", "stays"].map(|name| (name, "x"));
+    let all = ["a", "b", "c", "d", "e"].map(|name| (name, "", 0));
+    assert_eq!(still_lost(&restored, &[&all[..2]], &all[1..]).await, ["the deletion of a"]);
+    assert_eq!(still_lost(&restored, &[&all], &all[1..]).await, ["the deletion of 5 files such as a"]);
+    assert_eq!(still_lost(&restored, &[&all], &all).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_save_that_was_forgone_for_a_full_disk_is_named_and_can_be_fetched() {
+    let mut desk = Desk::new(true);
+    let spec = keeping(job(desk.code().await, &[]), "saves");
+    let folder = desk.run_in(1, &spec).await;
+    let workspace = desk.backend.workspace.clone();
+    write(&folder.join("saves/1"), "whole");
+    assert_eq!(workspace.unsynced_note(key(1)), None);
+    workspace.spool(key(1)).forgo_last().expect("noted");
+    assert!(workspace.unsynced_note(key(1)).is_some_and(|note| note.contains("no last snapshot")));
+
+    desk.files.command(BackendCommand::Forget { key: key(1) }).await;
+    workspace.attempt(key(1)).forget().expect("forgotten");
+    workspace.remove(key(1)).await;
+    workspace.sweep().await;
+    let served = serve_unsynced_files(desk.backend.clone(), &desk.service.store, key(1), "").await;
+    let left = desk.content(collect::describe(&served.expect("served")[0].1)).await;
+    assert!(left.contains(&"files/saves/1=whole".into()), "{left:?}");
 }
 
 #[tokio::test]
@@ -153,7 +235,7 @@ async fn a_log_that_was_begun_again_for_want_of_the_earlier_outputs_is_reported(
     let spec = keeping(job(None, &["log"]), "saves");
     write(&desk.resume(&spec, &[("saves/1", "s")], &[]).await.join("log"), "2");
     let outputs = desk.collect(1, &spec, &desk.earlier(&[("log", "1")]).await).await;
-    assert_eq!(outputs.shortfall, Some(Shortfall::Dropped));
+    assert!(matches!(&outputs.hidden[..], [file] if file.name == "log" && !file.is_log), "{outputs:?}");
 }
 
 #[tokio::test]

@@ -1,15 +1,19 @@
 //! Carries the outputs of earlier attempts on: into the working folder of one that resumes, or else beneath its outputs.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use starling_base::{CompactCollect, TreeId};
-use starling_data::{Error, ErrorKind, Hold, Kind, Layer};
+use starling_data::{Entry, Error, ErrorKind, Hold, Kind, Layer, path_text};
 use starling_model::JobSpec;
-use starling_model::files::Shortfall;
+use starling_model::files::{AttemptOutputs, HiddenFile, Shortfall};
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{EarlierOutputs, Restore};
 use starling_supervisor::workspace::folder::WorkingFolder;
 use starling_supervisor::workspace::selection::{declared, kept};
-use starling_supervisor::workspace::{RestoredTrees, Workspace, blocking, unsaved};
+use starling_supervisor::workspace::unsaved::{is_log, keys};
+use starling_supervisor::workspace::{RestoredTrees, Workspace, blocking};
 
 use super::JobFiles;
 use super::collect::CollectedOutputs;
@@ -114,7 +118,7 @@ impl JobFiles {
         Ok(tree.filter(|_| !workspace.shared))
     }
 
-    /// The keys of the outputs outside the checkpoint that an attempt wrote itself, and did not merely get restored.
+    /// The keys of the outputs outside the checkpoint that an attempt wrote or deleted itself.
     pub(super) async fn written(
         &self,
         workspace: &Workspace,
@@ -122,9 +126,10 @@ impl JobFiles {
         own: &Hold,
         spec: &JobSpec,
         all: &[EarlierOutputs],
+        restored: &RestoredTrees,
     ) -> Result<Vec<u32>, Error> {
         let (own, named, kept, mut before) = (own.manifest().await?, declared(spec), kept(spec), Vec::new());
-        for earlier in all {
+        for earlier in all.iter().filter(|earlier| restored.outputs.contains(&earlier.tree.id)) {
             before.push(self.trees.manifest(earlier.tree.id, &earlier.from).await?);
         }
         // Named outputs may include uploaded files.
@@ -136,15 +141,26 @@ impl JobFiles {
             });
         }
         blocking(move || {
+            let counts = |entry: &Entry| {
+                entry.kind != Kind::Folder
+                    && !kept.iter().any(|folder| entry.path.starts_with(folder))
+                    && !is_log(&named, &entry.path)
+            };
             let written = own.entries().filter(|entry| {
                 let (path, time) = (&entry.path, own.modified(&entry.path));
                 let is_newer = |old: Option<i64>| old.is_some() && time > old;
-                entry.kind != Kind::Folder
-                    && !kept.iter().any(|folder| path.starts_with(folder))
-                    && !unsaved::is_log(&named, path)
+                counts(entry)
                     && before.iter().all(|old| !old.has_same(&own, entry) || is_newer(old.modified(path)))
             });
-            Ok(unsaved::keys(&Vec::from_iter(written.map(|entry| entry.path))))
+            let mut deleted = BTreeSet::new();
+            for entry in before.iter().flat_map(|old| old.entries()).filter(counts) {
+                let is_output = named.is_empty()
+                    || named.iter().any(|path| path == Path::new(".") || entry.path.starts_with(path));
+                if is_output && own.entry(&entry.path).is_none_or(|now| now.kind == Kind::Folder) {
+                    deleted.insert(keys::of_path(&entry.path));
+                }
+            }
+            Ok(keys::of_changes(&own, &Vec::from_iter(written), &Vec::from_iter(deleted)))
         })
         .await
     }
@@ -170,13 +186,10 @@ impl JobFiles {
             }
             let fetch = || self.fetch_earlier(earlier, spec, Class::Result);
             let Ok(Some(layer)) = self.patiently(&Parts::default(), None, fetch).await else { continue };
-            // An attempt that resumed without them has begun anew what it should have appended to.
-            if let (Some(false), Some(own), lower) = (had, found.tree.clone(), layer.clone())
-                && let Ok(Some(path)) = blocking(move || lower.first_hidden_by(&own)).await
+            if let (Some(false), Some(own)) = (had, &found.tree)
+                && let Err(error) = note_hidden(&mut found.report, spec, &layer, own).await
             {
-                let why = format!(
-                    "the job resumed without its earlier outputs, so {path:?} lacks what it held before"
-                );
+                let why = format!("the earlier outputs cannot be compared with the new ones: {error}");
                 found.report.lacks(Shortfall::Dropped, &why);
             }
             layers.push(layer);
@@ -195,4 +208,28 @@ impl JobFiles {
                 .not_stored(&Error::new(ErrorKind::Io, format!("the earlier ones cannot be added: {error}"))),
         }
     }
+}
+
+/// An attempt that resumed without the earlier outputs may have begun anew what it should have added to.
+async fn note_hidden(
+    report: &mut AttemptOutputs,
+    spec: &JobSpec,
+    earlier: &Layer,
+    own: &Hold,
+) -> Result<(), Error> {
+    let manifest = earlier.tree.manifest().await?;
+    let named = declared(spec);
+    let earlier = earlier.clone();
+    let own = own.clone();
+    let hidden = blocking(move || {
+        let describe = |entry: Entry| HiddenFile {
+            name: path_text(&entry.path),
+            path: keys::of_path(&entry.path),
+            keys: keys::of_version(&manifest, &entry),
+            is_log: is_log(&named, &entry.path),
+        };
+        Ok(Vec::from_iter(earlier.hidden_by(&own)?.into_iter().map(describe)))
+    });
+    report.hidden.extend(hidden.await?);
+    Ok(())
 }

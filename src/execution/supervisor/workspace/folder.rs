@@ -45,7 +45,7 @@ impl WorkingFolder {
 }
 
 /// Gives checked-out code the times that it has in every attempt of its job. Blocks.
-pub fn date_code(workdir: &Path, code: &Manifest, env: &dyn Environment) {
+pub(crate) fn date_code(workdir: &Path, code: &Manifest, env: &dyn Environment) {
     if let Some(at) = reserved::SUBMITTED_AT.get(env) {
         redate_upload(workdir, code, WallTime(at));
     }
@@ -59,6 +59,18 @@ pub(crate) fn home_of(workdir: &Path) -> Option<&Path> {
 }
 
 impl Workspace {
+    /// Gives the code in a new working folder the times that it has in every attempt.
+    pub async fn date_code(&self, start: &StartCommand, code: &Hold) -> Result<(), Error> {
+        let manifest = code.manifest().await?;
+        let folder = self.files(start.key);
+        let env = start.spec.env.clone();
+        blocking(move || {
+            date_code(&folder, &manifest, &env);
+            Ok(())
+        })
+        .await
+    }
+
     /// The job's `workdir`, if the peer may use it and its kept folders with its own rights. The error says why not. Blocks.
     pub fn user_folder(&self, spec: &JobSpec) -> Result<WorkingFolder, String> {
         let folder = real(Path::new(spec.workdir.as_deref().unwrap_or_default()));

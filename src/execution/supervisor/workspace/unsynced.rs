@@ -1,4 +1,5 @@
-//! Keeps the folders of an attempt whose files were [not synced](crate::synced), so that its owner can look at them.
+//! Keeps the folders of an attempt whose files were [not synced](crate::synced), or whose last save a full
+//! disk may have cut short, so that its owner can look at them.
 //!
 //! Every function that is not `async` blocks.
 
@@ -27,6 +28,11 @@ impl Workspace {
         is_unsynced(&self.attempt(key))
     }
 
+    /// Whether its folders have files that were not stored because they may be damaged.
+    fn is_doubtful(&self, key: AttemptKey) -> bool {
+        self.is_unsynced(key) || self.spool(key).has_forgone_last()
+    }
+
     fn folders(&self, key: AttemptKey) -> [PathBuf; 2] {
         [self.home(key), self.spool(key).root().into()]
     }
@@ -43,21 +49,28 @@ impl Workspace {
         .await
     }
 
-    /// What the owner of an unsynced attempt is told, if it has left any files.
+    /// What the owner of such an attempt is told, if it has left any files.
     pub fn unsynced_note(&self, key: AttemptKey) -> Option<String> {
-        if !self.folders(key).iter().any(|folder| folder.exists()) || !self.is_unsynced(key) {
+        if !self.folders(key).iter().any(|folder| folder.exists()) {
             return None;
         }
-        Some(format!(
-            "its last files were not synced and may be damaged; `starling get {} --unsynced` fetches them for {DAYS_KEPT} days",
-            key.job.short()
-        ))
+        let get = format!("`starling get {} --unsynced` fetches", key.job.short());
+        if self.is_unsynced(key) {
+            return Some(format!(
+                "its last files were not synced and may be damaged; {get} them for {DAYS_KEPT} days"
+            ));
+        }
+        self.spool(key).has_forgone_last().then(|| {
+            format!(
+                "it got no last snapshot, because the full disk may have cut a save short; {get} its files until their room is needed"
+            )
+        })
     }
 
-    /// Keeps the folders of an attempt that is about to be forgotten, if its files were not synced.
+    /// Keeps the folders of an attempt that is about to be forgotten, if its files may be damaged.
     pub fn set_aside_if_unsynced(&self, key: AttemptKey) {
         let folders: Vec<PathBuf> = self.folders(key).into_iter().filter(|folder| folder.exists()).collect();
-        if !self.shared || folders.is_empty() || !self.is_unsynced(key) {
+        if !self.shared || folders.is_empty() || !self.is_doubtful(key) {
             return;
         }
         for folder in folders.iter().filter(|folder| !is_set_aside(folder)) {
@@ -93,7 +106,7 @@ impl Workspace {
     /// Whether [`Self::read_unsynced`] may find something.
     pub(super) fn has_unsynced_files(&self, key: AttemptKey) -> bool {
         let has_ended = matches!(self.attempt(key).ended(), Ok(Some(_)));
-        self.folders(key).iter().any(|folder| is_set_aside(folder)) || has_ended && self.is_unsynced(key)
+        self.folders(key).iter().any(|folder| is_set_aside(folder)) || has_ended && self.is_doubtful(key)
     }
 
     /// Lists and hashes what an unsynced attempt has left, as up to three trees with one folder each: `files`,

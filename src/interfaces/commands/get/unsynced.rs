@@ -1,4 +1,4 @@
-//! `starling get --unsynced`: downloads what a job's attempts had not stored when their machines failed.
+//! `starling get --unsynced`: downloads what a job's attempts had not stored when their machines failed or their disks filled up.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::args::GetArgs;
 use crate::{Asking, CommandResult, Failure, Reply, exit, plain, submit};
 
 const WARNING: &str =
-    "the files were not synced when their machine failed, so any may be empty, cut short or missing";
+    "their machine failed or their disk was full, so any of the files may be empty, cut short or missing";
 
 /// Whether the attempt ended with its cluster or its machine.
 pub(super) fn was_lost(attempt: &AttemptDocument) -> bool {
