@@ -78,7 +78,7 @@ pub struct GetArgs {
     /// Download the checkpoint with this name, such as 2.14; `starling job show ID` lists them
     #[arg(long, value_name = "NAME")]
     pub from_checkpoint: Option<String>,
-    /// Download the possibly damaged files of attempts whose machines failed (default folder: unsynced-ID)
+    /// Download the possibly damaged files of attempts whose machines failed or whose disks filled up (default folder: unsynced-ID)
     #[arg(long, conflicts_with_all = ["checkpoint", "from_checkpoint"])]
     pub unsynced: bool,
     /// Download only this file or folder, also while the job runs; . stands for all (repeatable)
