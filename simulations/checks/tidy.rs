@@ -7,6 +7,8 @@ mod boundaries;
 mod deploy;
 #[path = "links.rs"]
 mod links;
+#[path = "prose.rs"]
+mod prose;
 
 use std::fs;
 use std::path::{Path, PathBuf};
