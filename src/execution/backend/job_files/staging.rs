@@ -21,7 +21,7 @@ use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};
 use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::revision::Revision;
-use starling_supervisor::workspace::folder::{WorkingFolder, date_code};
+use starling_supervisor::workspace::folder::WorkingFolder;
 use starling_supervisor::workspace::selection::kept;
 use starling_supervisor::workspace::{Workspace, blocking, unsaved};
 use starling_supervisor::{queued, revision};
@@ -443,14 +443,7 @@ impl JobFiles {
         let _turn = self.checkouts.take(&spec.tenant).await;
         workspace.create(key, code.as_ref(), spec.image.clone()).await?;
         if let Some(code) = code {
-            let manifest = code.manifest().await?;
-            let folder = workspace.files(key);
-            let env = spec.env.clone();
-            blocking(move || {
-                date_code(&folder, &manifest, &env);
-                Ok(())
-            })
-            .await?;
+            workspace.date_code(start, &code).await?;
         }
         Ok(Place::Folder(workspace.files(key)))
     }

@@ -52,9 +52,8 @@ pub struct Manifest {
     entries: Vec<EntryAt>,
     chunks: Vec<ChunkAt>,
     pages: Pages,
+    /// Here, `bytes` includes the holes.
     size: Size,
-    /// How many of its bytes are holes.
-    holes: u64,
     /// One for each entry, or none at all.
     times: Vec<i64>,
 }
@@ -158,12 +157,6 @@ pub(crate) struct Chunk {
     pub start: u64,
 }
 
-impl Chunk {
-    pub fn is_hole(&self) -> bool {
-        is_hole(self.len, &self.hash)
-    }
-}
-
 impl Kind {
     pub(crate) fn size(&self) -> Size {
         match self {
@@ -256,7 +249,7 @@ impl Manifest {
     }
 
     pub(crate) fn size(&self) -> Size {
-        self.size.with_holes(self.holes)
+        self.size.with_holes(self.size.holes)
     }
 
     pub(crate) fn pages(&self) -> &Pages {
@@ -344,7 +337,6 @@ impl Manifest {
         let (entry_count, chunk_count) = count_records(&records)?;
         let mut entries = Vec::<EntryAt>::with_capacity(entry_count);
         let (mut chunks, mut size) = (Vec::with_capacity(chunk_count), Size::default());
-        let mut holes = 0;
         let mut pager = Pager::new(records.clone());
         let (mut rest, mut previous) = (&records[..], None);
         while let Ok(tag) = rest.try_get_u8() {
@@ -362,7 +354,7 @@ impl Manifest {
                 chunks.push(ChunkAt { position: position as u32, entry, start: size.bytes });
                 size.bytes += u64::from(len);
                 if is_hole(len, &hash) {
-                    holes += u64::from(len);
+                    size.holes += u64::from(len);
                 }
                 continue;
             }
@@ -379,8 +371,7 @@ impl Manifest {
             entries.push(EntryAt { position: position as u32, first_chunk: chunks.len() as u32 });
             previous = Some((path, tag));
         }
-        Ok(Self { pages: pager.finish(), records, entries, chunks, size, holes, times: Vec::new() }
-            .read_times())
+        Ok(Self { pages: pager.finish(), records, entries, chunks, size, times: Vec::new() }.read_times())
     }
 }
 
