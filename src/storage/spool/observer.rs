@@ -127,13 +127,6 @@ pub enum Saving {
     Stuck,
 }
 
-impl Saving {
-    /// Whether a signal should wait.
-    pub fn is_worth_waiting(self) -> bool {
-        matches!(self, Self::Perhaps | Self::Yes)
-    }
-}
-
 /// The result of one look.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {

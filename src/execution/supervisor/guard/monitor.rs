@@ -191,7 +191,7 @@ impl Thread {
                 self.report(began, job_time);
             }
             let state = lock(&self.state);
-            let is_between_saves = state.saving.is_some_and(|(saving, _)| !saving.is_worth_waiting());
+            let is_between_saves = state.saving.is_some_and(|(saving, _)| saving != Saving::Yes);
             if is_urgent && is_between_saves || state.has_stalled || !state.unlogged.is_empty() {
                 // It does not block, and a full pipe wakes the guard too.
                 let _ = self.wake.write(&1_u64.to_ne_bytes());

@@ -42,6 +42,11 @@ impl NoticeAllowance {
         Self { save: total.scale(1, 3).min(SAVE_WAIT_MAX), notice: total, total }
     }
 
+    /// Whether the wait would shorten the job's notice.
+    fn is_fixed(self) -> bool {
+        self.total == self.notice
+    }
+
     /// What this stop allows.
     pub fn of(stop: Stop) -> Self {
         // The checkpoints of a superseded attempt are refused.
@@ -59,6 +64,8 @@ struct Pending {
     until: Instant,
     /// The time that the job gets after it. An early warning has none.
     notice: Option<Span>,
+    /// The end cannot be put off, so a mere doubt does not hold the signal back.
+    is_fixed: bool,
 }
 
 /// How far the notice has come.
@@ -101,7 +108,7 @@ impl Guard {
     pub(super) fn warn(&mut self, now: Instant) {
         // If nobody is there yet who could hear it, the clock says it again.
         if !self.ranks.iter().all(Rank::has_ended) && !self.notice.is_pending() {
-            self.hold(NoticeAllowance::within(self.spec.warn_before.unwrap_or(Span::ZERO)).save, None, now);
+            self.hold(NoticeAllowance::within(self.spec.warn_before.unwrap_or(Span::ZERO)), None, now);
         } else if self.ranks.iter().all(Rank::has_ended) {
             self.leader.stop_waiting();
         }
@@ -124,24 +131,25 @@ impl Guard {
     pub(super) fn stop(&mut self, outcome: Outcome, time: NoticeAllowance, now: Instant) {
         let Some(stopping) = &mut self.stopping else {
             self.stopping = Some(Stopping { outcome, kill_at: now + time.total });
-            return self.hold(time.save, Some(time.notice), now);
+            return self.hold(time, Some(time.notice), now);
         };
         let may_wait = self.notice.is_pending() || self.spec.is_launcher();
         stopping.kill_at = stopping.kill_at.min(now + if may_wait { time.total } else { time.notice });
         if let Some(pending) = &mut self.notice.pending {
+            pending.is_fixed |= time.is_fixed();
             pending.until = pending.until.min(now + time.save);
             pending.notice = pending.notice.map(|notice| notice.min(time.notice));
         }
     }
 
-    fn hold(&mut self, wait: Span, notice: Option<Span>, now: Instant) {
+    fn hold(&mut self, time: NoticeAllowance, notice: Option<Span>, now: Instant) {
         self.pauses.forbid();
         // After a failure, nothing watches for the end of a save any more.
-        let may_wait = share(&self.spec).is_some() && wait > Span::ZERO && !self.leader.holds_failure();
+        let may_wait = share(&self.spec).is_some() && time.save > Span::ZERO && !self.leader.holds_failure();
         let monitor = self.monitor.as_ref().filter(|_| may_wait);
         monitor.inspect(|monitor| monitor.set_urgent(true));
-        let until = if monitor.is_some() { now + wait } else { now };
-        self.notice.pending = Some(Pending { since: now, until, notice });
+        let until = if monitor.is_some() { now + time.save } else { now };
+        self.notice.pending = Some(Pending { since: now, until, notice, is_fixed: time.is_fixed() });
         self.deliver(now);
     }
 
@@ -151,11 +159,12 @@ impl Guard {
             return;
         }
         self.notice.deliveries.iter_mut().for_each(SignalDelivery::follow_up);
-        let Some(Pending { since, until, notice }) = self.notice.pending else { return };
+        let Some(Pending { since, until, notice, is_fixed }) = self.notice.pending else { return };
         let saving = |since| self.monitor.as_ref().and_then(|monitor| monitor.saving(since));
         // A scheduler may have signalled the programs itself, so this is noted while the signal waits too.
         self.notice.interrupted = matches!(saving(Instant(0)), Some(Saving::Yes | Saving::Stuck));
-        if now < until && saving(since).is_none_or(Saving::is_worth_waiting) {
+        let waits = |saving| saving == Saving::Yes || saving == Saving::Perhaps && !is_fixed;
+        if now < until && saving(since).is_none_or(waits) {
             return;
         }
         self.notice.pending = None;

@@ -37,7 +37,7 @@ impl Job {
             self.seconds += 1;
             let now = Instant(0) + Span::secs(self.seconds);
             self.saving = self.observer.look(now).unwrap().saving;
-            waits &= self.saving.is_worth_waiting();
+            waits &= matches!(self.saving, Saving::Perhaps | Saving::Yes);
             if self.watcher.look(now) == Look::Taken {
                 let found = self.spool.next(0).unwrap().unwrap();
                 let step = |name| fs::read_to_string(found.path.join(name)).unwrap_or_default();
