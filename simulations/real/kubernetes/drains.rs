@@ -48,7 +48,7 @@ run: |
             let are_ready = (0..2).all(|rank| ground.shared().join(format!("drain-{drain}.{rank}")).exists());
             let running = pods("Running")?;
             match running.split_whitespace().collect::<Vec<_>>()[..] {
-                [first, second] if are_ready => Ok(if drain % 4 < 2 { first } else { second }.to_owned()),
+                [first, second] if are_ready => Ok(if drain % 2 == 0 { first } else { second }.to_owned()),
                 _ => Err(format!("{running}: {:#}", job(&peer.state, &id)?)),
             }
         });
@@ -57,12 +57,16 @@ run: |
         let eviction = json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
         let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/eviction");
         runtime.block_on(ground.call("POST", &path, Some(&eviction))).expect("evicted");
-        // The peer returns either while the ranks end, or after Kubernetes has removed the evicted pod.
-        until("the drain has begun or is over", || {
-            let left = kubectl(&["get", "pods", "-o", "name"])?;
-            let has_begun = ground.shared().join(format!("drain-{drain}.gone")).exists();
-            if has_begun && (drain % 2 == 0 || !left.contains(pod)) { Ok(()) } else { Err(left) }
-        });
+        let gone = ground.shared().join(format!("drain-{drain}.gone"));
+        until("the rank has had its signal", || gone.metadata().map_err(|error| error.to_string()));
+        // Once, the pod is gone before the peer returns. That takes its whole grace period, since it waits for the peer.
+        if drain == DRAINS {
+            kubectl(&["delete", "pod", pod, "--force", "--grace-period=0"]).expect("deleted");
+            until("the pod is gone", || {
+                let left = kubectl(&["get", "pods", "-o", "name"])?;
+                if left.contains(pod) { Err(left) } else { Ok(()) }
+            });
+        }
         peer.again();
     }
     let ended = succeeded(&peer.state, &id);

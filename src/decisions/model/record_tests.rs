@@ -373,15 +373,23 @@ fn early_stops_back_off_and_hold_the_job_unless_it_makes_progress_or_gives_way()
         assert_eq!((job.hold, &job.held), (Span::secs(secs), &None));
     }
     let held = stop(job.clone(), 1, "its guard was killed");
-    assert!(held.reason.starts_with("held: 10 attempts in a row") && held.reason.contains("its guard was killed"));
+    assert!(
+        held.reason.starts_with("held: 10 attempts in a row") && held.reason.contains("its guard was killed")
+    );
     assert!(matches!(held.apply(&place(11)), Err(Refused::Held(_))));
     assert_eq!(after(held, &[Change::Release { by: "ann".into() }, place(11)]).state, JobState::Placed);
 
     let checkpoint = Checkpoint { epoch: Epoch(10), uri: "u".into() };
-    let saves = [place(10), Change::Publish { checkpoint }, close(10, Outcome::Stopped("its guard was killed".into()))];
-    for reset in
-        [stop(job.clone(), 600, "its guard was killed"), stop(job.clone(), 1, "drain"), after(job.clone(), &saves)]
-    {
+    let saves = [
+        place(10),
+        Change::Publish { checkpoint },
+        close(10, Outcome::Stopped("its guard was killed".into())),
+    ];
+    for reset in [
+        stop(job.clone(), 600, "its guard was killed"),
+        stop(job.clone(), 1, "drain"),
+        after(job.clone(), &saves),
+    ] {
         assert_eq!((reset.hold, &reset.held), (Span::ZERO, &None));
         assert_eq!(stop(reset, 1, "its guard was killed").hold, Span::ZERO);
     }
