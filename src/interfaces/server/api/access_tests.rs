@@ -346,7 +346,9 @@ async fn a_cause_does_not_reveal_the_tenant_of_a_reservation() {
     let job = put(&fake, "vision");
     let record = fake.state.lock().expect("state").records[&job].clone();
     let api = Api::new(fake, Watched::default());
-    let Ok(ClientResponse::Why(mut why)) = api.handle.call(ClientRequest::Why { job }).await else { panic!() };
+    let Ok(ClientResponse::Why(mut why)) = api.handle.call(ClientRequest::Why { job }).await else {
+        panic!()
+    };
     let text = reserved_words(8, "speech", WallTime(0), WallTime(9_000));
     why.set_causes(&[Explanation::new(Cause::Reserved, &record, text)]);
     let mut request = axum::http::Extensions::new();

@@ -21,7 +21,7 @@ pub(super) async fn complete(api: &Api, record: &JobRecord, job: &mut JobDetails
     if let Some(cause) = &mut job.cause {
         name_dependency(api, record, cause).await;
     } else if list_reasons::is_unexplained(job) {
-        job.cause = list_reasons::answer_for(api, job).await.cause;
+        job.cause = list_reasons::cause_of(api, job).await;
     }
 }
 

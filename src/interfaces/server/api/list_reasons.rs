@@ -22,6 +22,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Lists that are polled ask about a job only this often.
 const FRESH_FOR: Duration = Duration::from_secs(5);
 const CACHED_MAX: usize = 1_024;
+/// A workflow may poll thousands of waiting jobs one by one, so such reads ask only while fewer answers are fresh.
+const FRESH_FOR_READS_MAX: usize = 64;
 
 /// Recent reasons. Each is kept for one caller, because it names only the tenants that this one may see.
 #[derive(Default)]
@@ -37,9 +39,9 @@ struct Cached {
 
 /// What a job's coordinator has said, if anything.
 #[derive(Clone, Default)]
-pub(super) struct Answer {
+struct Answer {
     reason: Option<String>,
-    pub cause: Option<Explanation>,
+    cause: Option<Explanation>,
 }
 
 /// The matching jobs, with their reasons.
@@ -75,7 +77,21 @@ pub(super) fn is_unexplained(job: &JobDetails) -> bool {
         && wall_now().0.abs_diff(job.submitted_at_ms) >= AGE_MIN_MS
 }
 
-pub(super) async fn answer_for(api: &Api, job: &JobDetails) -> Answer {
+/// The cause of a job that is read alone, unless the coordinators have been asked a lot lately.
+pub(super) async fn cause_of(api: &Api, job: &JobDetails) -> Option<Explanation> {
+    let is_affordable = {
+        let mut cache = lock(&api.memory.reasons.0);
+        let now = Instant::now();
+        cache.retain(|_, cached| cached.until > now);
+        cache.len() < FRESH_FOR_READS_MAX || cache.contains_key(&job.id)
+    };
+    if !is_affordable {
+        return None;
+    }
+    answer_for(api, job).await.cause
+}
+
+async fn answer_for(api: &Api, job: &JobDetails) -> Answer {
     let cache = &api.memory.reasons.0;
     let is_usable = |cached: &&Cached| {
         cached.until > Instant::now() && cached.caller == *api.principal() && cached.version == job.version
@@ -114,12 +130,18 @@ async fn ask(api: &Api, job: &JobDetails) -> Option<WhyDetails> {
 fn terse(why: &WhyDetails) -> Option<String> {
     // An older coordinator gives only its summary.
     let Some(cause) = &why.cause else { return Some(why.summary.clone()) };
-    if cause.is(Cause::Starting) {
-        return None;
-    }
-    let row = why.clusters.iter().find(|row| cause.clusters.first() == Some(&row.cluster));
-    Some(match row {
-        Some(row) if !row.reasons.is_empty() => format!("{}: {}", row.cluster, row.reasons.join("; ")),
-        _ => cause.text.clone(),
-    })
+    let mut in_rows = why.clusters.iter().flat_map(|row| &row.causes);
+    let released = match Cause::from_code(&cause.code) {
+        Some(Cause::Starting) => return None,
+        Some(Cause::Quota | Cause::GpuHours) if cause.clusters.is_empty() => in_rows
+            .find(|row| row.code == Cause::Quota.code())
+            .map(|row| format!("waits for the quota of {}", row.text)),
+        Some(Cause::SecretMissing | Cause::DataUnavailable) => in_rows.next().map(|row| row.text.clone()),
+        _ => why
+            .clusters
+            .iter()
+            .find(|row| cause.clusters.first() == Some(&row.cluster) && !row.reasons.is_empty())
+            .map(|row| format!("{}: {}", row.cluster, row.reasons.join("; "))),
+    };
+    Some(released.unwrap_or_else(|| cause.text.clone()))
 }
