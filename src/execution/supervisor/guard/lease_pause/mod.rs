@@ -240,7 +240,7 @@ impl Guard {
 
     /// Whether an attempt that has ended like this is unlikely to reach its peer.
     pub(super) fn has_lost_contact(&self, outcome: &Outcome) -> bool {
-        *outcome == Outcome::Stopped(LOST_CONTACT.into())
+        *outcome == StopCause::LeaseExpired.outcome()
             || outcome.stop_cause() == Some(StopCause::LeaseExpired) && self.lease_pause.is_paused()
     }
 }
