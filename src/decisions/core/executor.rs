@@ -43,7 +43,7 @@ use std::sync::Arc;
 
 use starling_base::text::{WORDS_MAX, node_list, words};
 use starling_base::{Instant, JobId, Span, WallTime};
-use starling_model::cause::{Cause, Fault, Remark};
+use starling_model::cause::{Cause, Remark};
 use starling_model::groups::HALTED;
 use starling_model::record::{Birth, Change, NOTE_MAX};
 use starling_model::spec::JobSpec;
@@ -176,10 +176,11 @@ impl Executor {
         let is_undisturbed =
             |attempt: &&mut Attempt| matches!(attempt.phase, Phase::Starting | Phase::Running);
         if record.halted()
-            && record.spec.options().leader_group.is_some()
+            && (record.spec.options().leader_group.is_some()
+                || Cause::of_stop(&record.reason) == Cause::GroupHalted)
             && let Some(attempt) = self.attempts.get_mut(&key).filter(is_undisturbed)
         {
-            // The leader's success counts only if nothing else has stopped this group.
+            // Its outcome then says why it was stopped, and a leader's success counts only if nothing else stopped it.
             attempt.row.preempted.get_or_insert(HALTED.into());
             self.save(cx, key);
         }
@@ -241,7 +242,7 @@ impl Executor {
         } else if record.cancel.is_some() {
             Some("cancelled before it started".into())
         } else if record.halted() {
-            Some("another group of its job has ended".into())
+            Some(starling_model::cause::OTHER_GROUP_ENDED.into())
         } else if !current {
             // An attempt that never started is not started under an old binding.
             Some("the cluster's lease was revoked before the attempt could start".into())
@@ -477,9 +478,11 @@ impl Executor {
             self.failures.note(key.job, taken.as_ref().unwrap_or(&attempt.row.shares));
         }
         // A withdrawn offer never counts against the job, whichever version coordinates it.
-        let outcome = match (Fault::of(&outcome), outcome) {
-            (Fault::Site, Outcome::NotStarted(why)) => Outcome::Refused(why),
-            (_, other) => other,
+        let outcome = match outcome {
+            Outcome::NotStarted(why) if Cause::of_start(&why).is_some_and(Cause::is_waited_out) => {
+                Outcome::Refused(why)
+            }
+            other => other,
         };
         let note = attempt.note.clone();
         let words = note.as_ref().map_or_else(String::new, |note| format!(" ({note})"));

@@ -177,7 +177,9 @@ impl JobRecord {
                 self.epoch == *epoch && crate::grace::extension(&self.spec) >= Some(*grace)
             }
             Amendment::NotePause(..) => crate::pause::is_reason(&self.reason),
-            Amendment::GiveUp(..) => self.state.is_final(),
+            Amendment::GiveUp(..) => {
+                self.state.is_final() || self.groups.as_ref().is_some_and(|groups| groups.ending.is_some())
+            }
             Amendment::QueueSuccessor(_, to) => {
                 self.queued_successor().map(|intent| &intent.to) == to.as_ref().map(|to| &to.0)
             }

@@ -63,7 +63,7 @@ impl JobRecord {
             |cluster| self.attempts.iter().any(|a| a.cluster == cluster && a.started_at.is_some());
         self.attempts.iter().rev().take_while(|attempt| attempt.never_ran()).filter(move |attempt| {
             self.groups.is_none()
-                && attempt.outcome.as_ref().map(Fault::of) == Some(Fault::Job)
+                && Cause::of_attempt(attempt).is_some_and(Cause::is_hopeless)
                 && !has_run_at(attempt.cluster.clone())
         })
     }
@@ -81,10 +81,13 @@ impl JobRecord {
 
     /// Fails a waiting job for the reason for which its newest attempt could not start.
     pub(crate) fn give_up(&mut self, epoch: Epoch, at: WallTime) -> Result<(), Refused> {
-        let is_waiting = self.state == JobState::Pending && self.epoch == epoch && self.has_met_own_fault();
+        let is_waiting = self.state == JobState::Pending && self.epoch == epoch;
+        if is_waiting && self.groups.is_some() {
+            return self.give_up_groups();
+        }
         let Some(last) = self.attempts.last() else { return Err(Refused::Stale(epoch)) };
         match &last.outcome {
-            Some(Outcome::NotStarted(why)) if is_waiting => {
+            Some(Outcome::NotStarted(why)) if is_waiting && self.has_met_own_fault() => {
                 let reason = format!("could not be started at {}: {why}", last.cluster);
                 self.finish(JobState::Failed, reason, at);
                 Ok(())

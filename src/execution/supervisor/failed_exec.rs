@@ -34,7 +34,9 @@ pub(crate) fn explain(command: &Command, error: &io::Error, hidden: Option<&str>
             match (search.mistake(&program), hidden, search.other_version(&program)) {
                 (Some(advice), ..) => (Cause::ProgramMissing, advice),
                 (None, Some(why), None) => (Cause::ProgramHidden, why.into()),
-                (None, Some(why), Some(other)) => (Cause::ProgramHidden, format!("{why}, or write {other}")),
+                (None, Some(why), Some(other)) => {
+                    (Cause::ProgramHidden, format!("{other} exists, but {why}"))
+                }
                 (None, None, Some(other)) => {
                     (Cause::ProgramMissing, format!("only {other} exists, so write that"))
                 }
@@ -127,7 +129,7 @@ mod tests {
         for (program, kind, hidden, cause, advice) in [
             ("pyhton", absent, None, Cause::ProgramMissing, "check its name"),
             ("python", absent, None, Cause::ProgramMissing, "only python3 exists"),
-            ("python", absent, Some("hides /venv"), Cause::ProgramHidden, "hides /venv, or write python3"),
+            ("python", absent, Some("hides /venv"), Cause::ProgramHidden, "python3 exists, but hides /venv"),
             ("python3 train.py", absent, Some("hides /venv"), Cause::ProgramMissing, "sh -c"),
             ("LR=3", absent, None, Cause::ProgramMissing, "sh -c"),
             ("train.py", absent, None, Cause::ProgramMissing, "`python3 train.py`"),

@@ -212,7 +212,7 @@ async fn add(asking: &Asking, args: &UserArgs) -> Result<AddedUserDocument, Fail
     let added: AddedUserDocument = send(asking, Method::POST, "/v1/users", body).await?;
     if !added.hidden_folders.is_empty() && !asking.json {
         say!(
-            "starling: warning: now that the mesh has users, jobs at this peer no longer see these folders of its PATH: \
+            "starling: warning: now that the mesh has users, jobs at this peer no longer see these folders, which hold parts of its PATH: \
              {}. Add those that they need to isolation.read_only_paths, and restart the peer. Other peers and agents \
              hide such folders too.",
             plain(&added.hidden_folders.join(", "))

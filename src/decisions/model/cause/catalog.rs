@@ -84,7 +84,7 @@ causes! {
         "Wait for the tenant's other jobs, or ask an administrator for more, as with `starling tenant set TENANT --gpus N`.";
     QuotaTooSmall, "quota-too-small", Job,
         "The job can never run under its tenant's limits.",
-        "Submit a job that keeps them, or ask an administrator for more, as with `starling tenant set TENANT --gpus N`.";
+        "Submit a job that stays within the quota, or ask an administrator for more, as with `starling tenant set TENANT --gpus N`.";
     GpuHours, "gpu-hours", Nobody,
         "The job needs more GPU-hours than its tenant has left.",
         "Shorten it with `starling job set ID --max-runtime TIME`, or ask an administrator to run `starling tenant set TENANT --gpu-hours N`.";
@@ -235,7 +235,7 @@ causes! {
         "Submit it again with `--image`.";
     NoImages, "no-images", Site,
         "No container runtime is usable, and the job has an image.",
-        "Ask the operator of CLUSTER to install Podman or Docker.";
+        "Ask the operator of CLUSTER to install or repair Podman or Docker. `starling doctor` there says what is wrong.";
     Kubernetes, "kubernetes", Job,
         "The job's pod settings need Kubernetes.",
         "Submit the job again without them.";
@@ -263,17 +263,17 @@ causes! {
         "The job's program does not exist at the cluster.",
         "Correct the command, and submit the job again.";
     ProgramHidden, "program-hidden", Job,
-        "Job isolation hides the folder that holds the job's program.",
-        "Ask the operator of CLUSTER to open that folder, or use an image or a setup script.";
+        "The job cannot find its program, and job isolation hides a folder in which it may be.",
+        "Check the program's name. If it is right, ask the operator of CLUSTER to open its folder, or use an image.";
     ProgramNotExecutable, "program-not-executable", Job,
         "The job's program exists, but cannot be executed.",
-        "Make it executable with `chmod +x`, or name its interpreter, and submit the job again.";
+        "Correct what the message names, such as a missing `chmod +x`, and submit the job again.";
     ImageMissing, "image-missing", Job,
         "The job's image does not exist.",
         "Correct the image's name or push the image, and submit the job again.";
     WorkdirMissing, "workdir-missing", Unknown,
         "The job's working directory does not exist at the cluster.",
-        "Correct the folder, or send a copy with `--upload`.";
+        "Create the folder there, or submit the job again from your project without `--no-upload`, which sends a copy.";
     VolumeMissing, "volume-missing", Site,
         "A file system that the job needs is not mounted, or does not answer.",
         "Ask the operator of CLUSTER to mount it. The job then starts by itself.";

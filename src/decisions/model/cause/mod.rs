@@ -42,6 +42,17 @@ impl Fault {
 }
 
 impl Cause {
+    /// Whether only a new job can mend it. A removed secret, for example, can be stored again.
+    pub fn is_hopeless(self) -> bool {
+        use Cause::{ImageMissing, ProgramHidden, ProgramMissing, ProgramNotExecutable};
+        matches!(self, ProgramMissing | ProgramHidden | ProgramNotExecutable | ImageMissing)
+    }
+
+    /// Whether a job that cannot start for this cause waits, however often it is tried.
+    pub fn is_waited_out(self) -> bool {
+        self.fault() == Fault::Site || self == Self::SecretMissing
+    }
+
     /// Whether it takes a node away from a running job. The job's other ranks then crash through no fault of theirs.
     pub fn is_eviction(self) -> bool {
         use Cause::{Evicted, LeaseExpired, NodeFailure, NodeRebooted, Preempted, Requeued, Reservation};

@@ -1,6 +1,6 @@
 //! Finds the cause of an attempt's end and of the state in which a job's record is, and puts it into a sentence.
 
-use super::{Cause, Explanation, Fault, remarks};
+use super::{Cause, Explanation, remarks};
 use crate::files::Role;
 use crate::{AttemptSummary, JobRecord, JobState, Outcome};
 
@@ -48,7 +48,12 @@ impl Cause {
             {
                 Some(Self::CodeNotStored)
             }
-            JobState::Failed if record.children() > 0 => Some(Self::PartFailed),
+            JobState::Failed
+                if record.children() > 0
+                    && !record.attempts.last().is_some_and(AttemptSummary::never_ran) =>
+            {
+                Some(Self::PartFailed)
+            }
             JobState::Failed => Self::of_attempt(record.attempts.last()?),
             JobState::Pending | JobState::Placed | JobState::Running => {
                 if crate::pause::is_paused(record) {
@@ -64,7 +69,10 @@ impl Explanation {
     /// Why one of the job's attempts ended, unless it succeeded.
     pub fn of_attempt(record: &JobRecord, attempt: &AttemptSummary) -> Option<Self> {
         let cause = Cause::of_attempt(attempt)?;
-        let at = &attempt.cluster;
+        // An attempt of a job with groups is listed under the cluster of the first.
+        let mut groups = record.groups.iter().flat_map(|groups| &groups.placed);
+        let deciding = groups.find(|group| attempt.epoch == record.epoch && group.outcome == attempt.outcome);
+        let at = deciding.map_or(&attempt.cluster, |group| &group.placement.cluster);
         let text = match attempt.outcome.as_ref()? {
             _ if cause == Cause::OutOfMemory => {
                 format!("The job was killed at {at}, because it ran out of memory")
@@ -121,12 +129,5 @@ impl Explanation {
                 format!("Submit it again, or go on with `starling resume {}`.", record.id().short());
         }
         Some(explanation)
-    }
-}
-
-impl Fault {
-    /// Whose fault it is that an attempt ended like this.
-    pub fn of(outcome: &Outcome) -> Self {
-        Cause::of_outcome(outcome).map_or(Self::Nobody, Cause::fault)
     }
 }

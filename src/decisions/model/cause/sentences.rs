@@ -96,6 +96,7 @@ const TABLE: &[(Cause, Field, Position, &str)] = &[
     (Cause::ProgramHidden, Start, Second, "Permission denied (os error 13); job isolation hides"),
     (Cause::ProgramMissing, Start, Second, "No such file or directory (os error 2)"),
     (Cause::VolumeMissing, Start, Inside, ") is not available on "),
+    (Cause::SecretMissing, Start, Inside, " has no secret "),
     (Cause::PortTaken, Start, Inside, "is in use on this machine"),
     (Cause::ShareUsed, Start, Inside, WHOLE_SHARE),
     (Cause::NeedsRoom, Start, Last, "is created only when there is room"),

@@ -69,6 +69,8 @@ pub struct AttemptOutputs {
     pub includes: Vec<TreeId>,
     /// All of its files lie in kept folders, so later attempts do not need it.
     pub only_kept: bool,
+    /// The same holds for all files that were left behind.
+    pub left_only_kept: bool,
     /// The gravest reason why something is missing.
     pub shortfall: Option<Shortfall>,
     /// What the user must know, in words.
@@ -129,6 +131,9 @@ pub(super) struct Gap {
     /// The lost files that no later attempt has written again, if they are known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<UnsavedFile>,
+    /// All that was left behind lies in the checkpoint's folders, which a later attempt has in a newer state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_kept: bool,
 }
 
 /// What is known of a listed tree of outputs.
@@ -205,7 +210,14 @@ impl OutputsHistory {
         {
             self.gaps.remove(least);
         }
-        self.gaps.push(Gap { epoch, kind, why: words(why, NOTE_BYTES_MAX), left: None, files: Vec::new() });
+        self.gaps.push(Gap {
+            epoch,
+            kind,
+            why: words(why, NOTE_BYTES_MAX),
+            left: None,
+            files: Vec::new(),
+            only_kept: false,
+        });
     }
 
     /// Adds a gap that a later attempt closes by writing these files again.
@@ -324,9 +336,15 @@ impl JobRecord {
                     history.add_lost_files(*epoch, Shortfall::Lost, &why, history.unsaved_files.clone());
                 }
                 Some(_) if history.unsaved_logs == Some(*epoch) => {
-                    let why = format!(
+                    let mut why = format!(
                         "the log files that attempt {epoch} wrote outside its checkpoint were lost at {cluster}"
                     );
+                    if matches!(history.unsaved_from, Some((_, None))) && !history.unsaved_files.is_empty() {
+                        why += &format!(
+                            ": {}",
+                            super::unsaved::list(history.unsaved_files.iter().map(|log| &log.name))
+                        );
+                    }
                     history.add_gap(*epoch, Shortfall::Unknown, &why);
                 }
                 Some(_) => {}
@@ -416,6 +434,7 @@ impl JobRecord {
                 history.add_gap(epoch, kind, outputs.note.as_deref().unwrap_or_default());
                 if let Some(gap) = history.gaps.last_mut() {
                     gap.left = outputs.left.map(|tree| (from.clone(), tree));
+                    gap.only_kept = outputs.left_only_kept;
                 }
             }
         }

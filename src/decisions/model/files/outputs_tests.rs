@@ -351,3 +351,24 @@ fn an_attempt_that_survives_a_recovery_hands_over_its_work_once() {
         assert!(record.held_by_recovery() && record.amend(&report).is_err());
     }
 }
+
+#[test]
+fn kept_folders_that_an_earlier_attempt_left_on_a_full_disk_are_not_missed() {
+    for left_only_kept in [true, false] {
+        let mut left = AttemptOutputs { left_only_kept, ..AttemptOutputs::default() };
+        left.lacks(super::Shortfall::LeftBehind, "the disk is full");
+        let mut job = Job::new("checkpoint: ./saves");
+        job.start().snapshot(1, Unsaved::Nothing).exit(1).report(1, left);
+        job.start().exit(0).hand_over(2, &[]);
+        assert_eq!(job.is_complete(), left_only_kept);
+    }
+}
+
+#[test]
+fn a_success_needs_no_last_snapshot_if_its_outputs_have_the_same_folder() {
+    for (keys, is_complete) in [("checkpoint: ./saves", true), ("checkpoint: auto", false)] {
+        let mut job = Job::new(keys);
+        job.start().exit(0).0.note_unstored_snapshot(Epoch(1));
+        assert_eq!(job.hand_over(1, &[]).is_complete(), is_complete, "{keys}");
+    }
+}

@@ -211,8 +211,21 @@ impl JobRecord {
         self.state.is_final() || (self.group_of.is_some() && succeeded)
     }
 
+    /// Whether the job has succeeded, and the outputs of its last attempt have all that its last snapshot would have.
+    fn outputs_hold_last_save(&self, last: &AttemptSummary) -> bool {
+        let saved = self.spec.options().checkpoint_paths;
+        let kept = self.spec.kept_outputs();
+        last.outcome == Some(Outcome::Exited(0))
+            && !saved.is_empty()
+            && saved.iter().all(|path| kept.contains(path))
+            && self.files.tree(Role::Outputs(last.epoch)).is_some()
+            && !self.outputs_left_behind(last.epoch)
+            && !self.ended_during_a_save(last.epoch)
+    }
+
     fn unstored_snapshot(&self) -> Option<String> {
-        let epoch = self.started_attempts().next_back()?.epoch;
+        let last = self.started_attempts().next_back().filter(|last| !self.outputs_hold_last_save(last))?;
+        let epoch = last.epoch;
         let note = self.files.checkpointing.note.clone();
         let noted = self.part::<OutputsHistory>().unstored_snapshot == Some(epoch);
         note.filter(|note| NoteKind::of(note, epoch) == NoteKind::UnstoredSnapshot)
@@ -275,6 +288,7 @@ impl JobRecord {
             Shortfall::Unknown => {
                 is_last && self.spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty())
             }
+            Shortfall::LeftBehind if gap.only_kept => is_last,
             Shortfall::Lost | Shortfall::Dropped | Shortfall::LeftBehind => is_last || resumes,
         }
     }

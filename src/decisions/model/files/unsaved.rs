@@ -55,7 +55,7 @@ pub struct HiddenFile {
 pub struct UnsavedOutputs {
     /// How much that matters.
     pub kind: Unsaved,
-    /// With [`Unsaved::Files`], the files. An older supervisor names none.
+    /// The files of that kind. An older supervisor names none.
     pub files: Vec<UnsavedFile>,
 }
 
@@ -130,7 +130,7 @@ impl OutputsHistory {
     }
 }
 
-fn list<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
+pub(super) fn list<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
     let more = if names.len() > NAMED_MAX { " and more" } else { "" };
     Vec::from_iter(names.take(NAMED_MAX).map(|name| words(name, NAME_BYTES_MAX))).join(", ") + more
 }

@@ -4,7 +4,7 @@ use starling_base::{CompactSort, WallTime};
 
 use super::{PlacedGroup, weight};
 use crate::cause::Cause;
-use crate::record::{JobRecord, JobState, Outcome};
+use crate::record::{JobRecord, JobState, Outcome, Refused};
 
 fn is_lost(group: &PlacedGroup) -> bool {
     group.outcome == Some(Outcome::Lost)
@@ -148,6 +148,32 @@ impl JobRecord {
                 state.ending = ending;
             }
         }
+    }
+
+    /// The group that could not start in the last attempt through its own fault, unless the job has ever run.
+    #[doc(hidden)]
+    pub fn hopeless_group(&self) -> Option<(u32, &PlacedGroup)> {
+        let state = self.groups.as_ref()?;
+        if state.under_way() || state.ending.is_some() || !self.attempts.iter().all(|a| a.never_ran()) {
+            return None;
+        }
+        (0..).zip(&state.placed).find(|(_, group)| match &group.outcome {
+            Some(Outcome::NotStarted(why)) => Cause::of_start(why).is_some_and(Cause::is_hopeless),
+            _ => false,
+        })
+    }
+
+    /// Fails the job for that group's fault. The records of its groups must end first.
+    pub(crate) fn give_up_groups(&mut self) -> Result<(), Refused> {
+        let (group, placed) = self.hopeless_group().ok_or(Refused::Stale(self.epoch))?;
+        let Some(Outcome::NotStarted(why)) = &placed.outcome else { return Err(Refused::Stale(self.epoch)) };
+        let name = self.group_name(group as usize);
+        self.reason = format!("could not be started at {} (group {name}): {why}", placed.placement.cluster);
+        self.state = JobState::Running;
+        if let Some(state) = &mut self.groups {
+            state.ending = Some(JobState::Failed);
+        }
+        Ok(())
     }
 
     /// A job with groups is cancelled: true where this was done here.

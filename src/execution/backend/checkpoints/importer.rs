@@ -183,7 +183,13 @@ impl Importer {
         }
         let now = clock::now();
         if is_final || (finishing && now.since(*self.failing_since.get_or_insert(now)) >= PATIENCE) {
-            self.problem = Some(Problem { sequence: spooled.sequence, why: error.to_string() });
+            // The store's message begins with a path that would fill the record's note.
+            let why = if error.kind == ErrorKind::DiskFull {
+                "the peer's disk was full".into()
+            } else {
+                error.to_string()
+            };
+            self.problem = Some(Problem { sequence: spooled.sequence, why });
             self.keep().await;
             self.done = spooled.sequence;
             return Step::Idle;

@@ -198,6 +198,11 @@ impl JobFiles {
             Err(error) => found.not_stored(&error),
         }
         if found.report.shortfall == Some(Shortfall::LeftBehind) {
+            let kept = kept(spec);
+            let mut files =
+                selected.scan.manifest().entries().iter().filter(|entry| entry.kind != Kind::Folder);
+            found.report.left_only_kept = selected.note.is_none()
+                && files.all(|file| kept.iter().any(|folder| file.path.starts_with(folder)));
             found
                 .report
                 .lacks(Shortfall::LeftBehind, &format!("the files remain at the cluster in {folder}"));

@@ -223,7 +223,11 @@ fn try_become(
     VolumePlan::check_mounted(&spec.workdir)?;
     VolumePlan::check_mounted(Path::new(program))?;
     let places = failed_exec::candidates(program, spec.variable("PATH").map(OsStr::new));
-    let hidden = places.iter().find_map(|place| confinement.as_ref()?.why_hidden(place));
+    let hidden = places.iter().find_map(|place| {
+        let why = confinement.as_ref()?.why_hidden(place)?;
+        // Whether a file exists in a hidden folder is not the job's to learn.
+        Some(format!("if it is {}, then {why}", place.display()))
+    });
     if let Some(confinement) = confinement {
         let may_mount = spec.ranks.get(index).is_some_and(view::needs_namespace);
         let env = &mut spec.ranks.get_mut(index).ok_or("there is no such rank")?.env;

@@ -103,10 +103,11 @@ impl OutputBaseline {
             file.changed >= set_up
                 && old.versions.as_ref().map_or(file.changed > began, |old| !old.contains(&version(file)))
         });
-        let harmless = if files.is_empty() { Unsaved::Nothing } else { Unsaved::Logs };
-        files.retain(|file| !is_log(&old.paths, &file.path));
+        let logs = files.extract_if(.., |file| is_log(&old.paths, &file.path));
+        let logs: Vec<UnsavedFile> = logs.map(|log| UnsavedFile::other(path_text(&log.path), None)).collect();
         if files.is_empty() && deletions.is_empty() {
-            return Some(harmless.into());
+            let kind = if logs.is_empty() { Unsaved::Nothing } else { Unsaved::Logs };
+            return Some(UnsavedOutputs { kind, files: UnsavedFile::bounded(&logs) });
         }
         let judged = old.judge(spool, &mut listing, &files);
         let mut listed = summary(&judged, UnsavedFile::LISTED_MAX - deletions.len());
@@ -202,7 +203,14 @@ impl Judged<'_> {
 
 /// A log that the job names as an output counts like any other file.
 pub fn is_log(named: &[PathBuf], path: &Path) -> bool {
-    named.is_empty() && (is_diagnostic(path) || path.starts_with("wandb"))
+    named.is_empty() && (is_diagnostic(path) && !is_own_settings(path) || path.starts_with("wandb"))
+}
+
+/// A model needs its `config.json`. Only the settings in a logger's folder for one run are as dispensable as logs.
+fn is_own_settings(path: &Path) -> bool {
+    let is_loggers = |part: &str| part == ".hydra" || part == "wandb" || part.starts_with("version_");
+    path.extension().is_some_and(|kind| kind == "json" || kind == "yaml" || kind == "yml")
+        && !path.iter().any(|part| is_loggers(&part.to_string_lossy()))
 }
 
 fn version(file: &ListedOutput) -> u64 {

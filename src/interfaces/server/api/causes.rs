@@ -25,8 +25,26 @@ pub(super) async fn complete(api: &Api, record: &JobRecord, job: &mut JobDetails
     }
 }
 
-/// Calls the job that this one waits for, or has waited for in vain, by its name.
+/// Adds why an array's job could not start, since its log is empty.
+async fn add_failed_start(api: &Api, array: &JobRecord, cause: &mut Explanation) -> Option<()> {
+    for rank in (0..array.children()).take(READ_MAX) {
+        let part = resolve::get(api, array.child_birth(rank)?.id()).await.ok()?;
+        if Cause::of_record(&part).is_some_and(Cause::is_hopeless) {
+            let own = Explanation::of_record(&part)?;
+            cause.text += &format!(" For its job {}, {}", part.array_of?.index, own.text);
+            cause.remedy = own.remedy;
+            break;
+        }
+    }
+    Some(())
+}
+
+/// Calls the job that this one waits for, or has waited for in vain, by its name. An array learns from its jobs.
 pub(super) async fn name_dependency(api: &Api, record: &JobRecord, cause: &mut Explanation) {
+    if cause.is(Cause::PartFailed) && record.array.is_some() {
+        // The count alone is true as well.
+        let _ = tokio::time::timeout(READ_WITHIN, add_failed_start(api, record, cause)).await;
+    }
     if !cause.is(Cause::Dependency) && !cause.is(Cause::DependencyUnmet) {
         return;
     }

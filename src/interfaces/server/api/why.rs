@@ -214,6 +214,13 @@ fn silent_cluster(record: &JobRecord, view: &View) -> Option<(String, Explanatio
         return None;
     } else if super::hung_disk::at(view, cluster) {
         (Cause::DiskHangs, format!("the disk of {cluster} hangs"), "repair that disk")
+    } else if !view.members.is_empty() && !view.members.contains_key(cluster) {
+        let state = format!("{cluster} has left the mesh");
+        if record.spec.placement.clusters.iter().eq([cluster]) {
+            (Cause::ClusterRemoved, state, "cancel the job")
+        } else {
+            (Cause::ClusterLost, state, "wait for it to restart")
+        }
     } else if view.members.get(cluster)?.liveness != Liveness::Alive {
         (Cause::PeerLost, format!("{cluster} is not responding"), "start that peer")
     } else {

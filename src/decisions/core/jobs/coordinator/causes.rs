@@ -73,6 +73,9 @@ impl Coordinator {
             return explain(Cause::Deferred, format!("The job could start, but {wait}"));
         }
         if record.groups.is_some() {
+            if let Some(last) = record.attempts.last().filter(|last| could_not_start(last)) {
+                return Explanation::of_attempt(record, last);
+            }
             let text =
                 format!("The job starts when all of its groups have room ({})", self.gathering(record));
             return explain(Cause::Gathering, text);
@@ -170,6 +173,13 @@ fn at_clusters(cx: &Context, record: &JobRecord, rows: &[&Candidate]) -> Vec<Exp
         clusters.push(row.cluster.clone());
         if shared.sentence != found.sentence {
             shared.sentence = format!("At {AT}, {}", found.cause.clause());
+            // The clause names neither the volume nor the image.
+            if let Some(first) =
+                failed_start(record, &clusters[0]).filter(|a| Cause::of_attempt(a) == Some(found.cause))
+                && let Some(example) = Explanation::of_attempt(record, first)
+            {
+                shared.sentence += &format!(". For example, {}", example.text);
+            }
         }
     }
     groups.sort_by_key(|(obstacle, _)| obstacle.cause.fault() == Fault::Job);

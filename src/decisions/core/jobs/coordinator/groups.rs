@@ -125,6 +125,12 @@ impl Coordinator {
             self.gangs.jobs.entry(job).or_default().why = why;
             return self.drive_at(job, now + cx.cfg.pace.idle(now.since(from)));
         }
+        if self.has_hopeless_group(cx, job, record) {
+            self.gangs.jobs.entry(job).or_default().busy = true;
+            let give_up = starling_model::extension::Amendment::GiveUp(record.epoch, cx.now.wall);
+            cx.propose_in_order(&record.birth, Task::Amend(give_up), Purpose::GroupsJob(job));
+            return self.drive_at(job, now + REQUEST_EVERY);
+        }
         if now.since(from) < record.hold {
             return self.drive_at(job, from + record.hold);
         }
@@ -175,6 +181,18 @@ impl Coordinator {
         self.gather_on(cx, quota, job, record);
     }
 
+    /// Notes where a group could not start through its own fault, and says whether it has no other cluster to try.
+    fn has_hopeless_group(&mut self, cx: &Context, job: JobId, record: &JobRecord) -> bool {
+        let Some((group, placed)) = record.hopeless_group() else { return false };
+        let tried = self.gangs.jobs.entry(job).or_default().hopeless.entry(group).or_default();
+        tried.insert(placed.placement.cluster.clone());
+        let tried: Vec<&PeerName> = tried.iter().collect();
+        !cx.view.members.is_empty()
+            && record.group(group).is_some_and(|child| {
+                starling_scheduler::placement::is_confined_to(&child.spec, cx.view, &tried, cx.now.mono)
+            })
+    }
+
     /// Each group's cluster, in the order in which they are asked.
     fn plan_gathering(
         &mut self,
@@ -186,7 +204,17 @@ impl Coordinator {
         let (now, gang) = (cx.now.mono, self.gangs.jobs.get(&job)?);
         let out = |name: &PeerName| gang.out.get(name).is_some_and(|until| *until > now);
         let may = |name: &PeerName| cx.members().has(name, Feature::Groups) && !out(name);
-        let (mut plan, free) = self.placer.plan_groups_now(&record.spec, &may, now);
+        let (mut plan, mut free) = self.placer.plan_groups_now(&record.spec, &may, now);
+        if !gang.hopeless.is_empty() {
+            // Another group may need such a cluster, so it is only avoided where that leaves a plan.
+            let untried =
+                |name: &PeerName| may(name) && !gang.hopeless.values().any(|tried| tried.contains(name));
+            let (elsewhere, _) = self.placer.plan_groups_now(&record.spec, &untried, now);
+            if elsewhere.why_not.is_none() {
+                plan = elsewhere;
+                free = true;
+            }
+        }
         if !free {
             let upgraded = |name: &PeerName| may(name) && cx.members().has(name, Feature::Earmarks);
             match self.placer.plan_groups_preempting(&record.spec, &upgraded, &gang.stalled, now) {

@@ -11,9 +11,15 @@ fn fail_starts(mesh: &mut Mesh, cluster: &str, why: Option<String>) {
 }
 
 #[test]
-fn a_sweep_outlasts_ten_minutes_without_its_volume() {
+fn a_sweep_outlasts_ten_minutes_without_its_volume_or_its_secret() {
+    for why in [NO_VOLUME, "tenant default has no secret TOK; store it"] {
+        outlasts_ten_minutes_of(why);
+    }
+}
+
+fn outlasts_ten_minutes_of(start_error: &str) {
     let mut mesh = Mesh::new(&[("a", 4)]);
-    fail_starts(&mut mesh, "a", Some(NO_VOLUME.into()));
+    fail_starts(&mut mesh, "a", Some(start_error.into()));
     let sweep: Vec<JobId> = (0..4).map(|_| mesh.submit("a", job(1, 50))).collect();
     mesh.run(Span::secs(600));
     for id in &sweep {
@@ -50,4 +56,17 @@ fn a_missing_program_is_tried_once_at_each_suitable_cluster() {
             }
         }
     }
+}
+
+#[test]
+fn a_group_with_a_missing_program_fails_its_job_once_no_cluster_is_left() {
+    let mut mesh = Mesh::new(&[("a", 4), ("b", 4)]);
+    for cluster in ["a", "b"] {
+        fail_starts(&mut mesh, cluster, Some(Cause::ProgramMissing.sentence("`pyhton`")));
+    }
+    let id = mesh.submit("a", super::groups::gang(&[1, 1]));
+    mesh.run(Span::secs(30));
+    let record = mesh.get("a", id);
+    assert_eq!((record.state, record.attempts.len()), (JobState::Failed, 2), "{record:?}");
+    assert_eq!(Cause::of_record(&record), Some(Cause::ProgramMissing));
 }

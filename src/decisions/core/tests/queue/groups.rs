@@ -5,7 +5,7 @@ use starling_model::spec::{Communication, Group, Groups};
 
 use super::*;
 
-fn gang(groups: &[u32]) -> JobSpec {
+pub(super) fn gang(groups: &[u32]) -> JobSpec {
     let one = job(0, 50);
     let group = |(i, gpus): (usize, &u32)| {
         let mut resources = one.resources.clone();

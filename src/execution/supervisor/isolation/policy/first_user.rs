@@ -1,13 +1,14 @@
 //! Says which software jobs lose when the mesh gets its first user.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Isolation, Support};
 use crate::isolation::{Confinement, Tenancy, real};
 
 impl Isolation {
     /// The folders of the `PATH` that jobs inherit, as far as a mesh with users hides them.
+    /// A Python environment is listed by its root.
     pub fn hidden_by_users(&self) -> Vec<PathBuf> {
         let support = if self.is_off() { Support::default() } else { self.support(true).unwrap_or_default() };
         self.hidden_from_tenants(&support, &std::env::var_os("PATH").unwrap_or_default())
@@ -31,8 +32,15 @@ impl Isolation {
         let mut hidden = Vec::new();
         for folder in std::env::split_paths(search_path) {
             let is_usable = folder.is_absolute() && folder.is_dir() && !self.paths.is_secret(&real(&folder));
-            if is_usable && !confinement.shows(&real(&folder)) && !hidden.contains(&folder) {
-                hidden.push(folder);
+            if !is_usable || confinement.shows(&real(&folder)) {
+                continue;
+            }
+            // With only its `bin`, an environment's Python starts, but finds none of its packages.
+            let is_environment =
+                |root: &&Path| ["pyvenv.cfg", "conda-meta"].iter().any(|mark| root.join(mark).exists());
+            let needed = folder.parent().filter(is_environment).unwrap_or(&folder).to_owned();
+            if !hidden.contains(&needed) {
+                hidden.push(needed);
             }
         }
         hidden
@@ -41,8 +49,6 @@ impl Isolation {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::super::Policy;
     use super::*;
 
@@ -57,7 +63,9 @@ mod tests {
         let mut policy = Policy::default();
         policy.config.read_only_paths.push(shared.clone());
         let isolation = Isolation::new(&policy, &state, Path::new("/bin/true"));
-        let folders = [&private, Path::new("/usr/bin"), &shared, &absent, &state, &private];
+        std::fs::write(private.join("pyvenv.cfg"), "").expect("written");
+        std::fs::create_dir(private.join("bin")).expect("a folder");
+        let folders = [&private.join("bin"), Path::new("/usr/bin"), &shared, &absent, &state, &private];
         let search_path = std::env::join_paths(folders).expect("plain names");
         for has_separate_users in [false, true] {
             let support = Support { keeps_tenants_apart: true, has_separate_users, ..Support::default() };

@@ -97,6 +97,15 @@ impl Seen {
             return Habit::Replaced;
         }
         let is_appended = growth > 0 && tail(file, self.size) == Some(before.tail);
+        // Numbers may be printed at any length, but a new item needs a separator.
+        if !is_appended
+            && growth > 0
+            && new.size <= BLOCK_BYTES
+            && after.is_text()
+            && before.differs_in_numbers_only(after)
+        {
+            return Habit::Replaced;
+        }
         if is_appended || dropped == 0 && gained > 0 && self.habit != Habit::Replaced {
             return Habit::Accumulates;
         }
@@ -121,6 +130,11 @@ impl Sample {
     fn surplus_over(&self, other: &Self) -> u64 {
         let pairs = self.counts.iter().zip(&other.counts).skip(1);
         pairs.map(|(own, other)| u64::from(own.saturating_sub(*other))).sum()
+    }
+
+    fn differs_in_numbers_only(&self, other: &Self) -> bool {
+        let mut counts = (0..=u8::MAX).zip(self.counts.iter().zip(&other.counts));
+        counts.all(|(byte, (own, other))| own == other || b"0123456789.-+e".contains(&byte))
     }
 
     fn is_text(&self) -> bool {
@@ -185,9 +199,20 @@ mod tests {
     }
 
     #[test]
+    fn settings_are_no_log_unless_a_logger_wrote_them() {
+        let is_log = |path: &str| super::super::is_log(&[], Path::new(path));
+        assert!(!is_log("model/config.json") && !is_log("hparams.yaml"));
+        assert!(is_log("train.log") && is_log("lightning_logs/version_0/hparams.yaml"));
+    }
+
+    #[test]
     fn only_a_change_that_drops_as_much_as_it_adds_replaces_a_file() {
         let weights = |seed: u32| Vec::from_iter((0..99_000_u32).map(|n| (n * n.isqrt() / seed) as u8));
-        let cases: [(&[&[u8]], Habit); 13] = [
+        let cases: [(&[&[u8]], Habit); 14] = [
+            (
+                &[br#"{"step": 10, "loss": 0.1}"#, br#"{"step": 15, "loss": 0.06666666666666667}"#],
+                Habit::Replaced,
+            ),
             (&[b"step 9\n", b"step 10\n"], Habit::Replaced),
             (&[b"step 9\n", b"step 10\n", b"step 100\n"], Habit::Replaced),
             (&[br#"{"loss": 0.52}"#, br#"{"loss": 0.417}"#], Habit::Replaced),

@@ -35,6 +35,8 @@ pub(super) struct Gang {
     pub out: BTreeMap<PeerName, Instant>,
     /// Clusters that kept a gathering waiting. Plans do not count on preemption there, as long as others are possible.
     pub stalled: BTreeSet<PeerName>,
+    /// The clusters where each group could not start through its own fault.
+    pub hopeless: BTreeMap<u32, BTreeSet<PeerName>>,
     /// Why the last gathering ended, in words.
     pub why: String,
 }
