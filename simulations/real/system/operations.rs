@@ -95,13 +95,15 @@ fn a_lost_majority_shows_in_jobs_incidents_and_the_doctor_until_it_is_back() {
 fn a_followed_job_says_why_it_cannot_start_while_it_is_still_retried() {
     let mesh = Mesh::start([Plan::new("alpha")]);
     let (alpha, errors) = (mesh.state("alpha"), mesh.folder.path().join("errors"));
+    let file = mesh.folder.path().join("job.yaml");
+    fs::write(&file, "{run: 'true', workdir: /no/such/folder}").expect("written");
     let mut run = command();
-    run.arg("--state").arg(alpha).args(["run", "--no-upload", "--follow", "--", "/no/such/program"]);
+    run.arg("--state").arg(alpha).args(["submit", "--follow"]).arg(&file);
     run.stdout(Stdio::null()).stderr(fs::File::create(&errors).expect("a file"));
     let mut child = run.spawn().expect("the binary starts");
     until("the error is printed", || {
         let text = fs::read_to_string(&errors).map_err(|e| e.to_string())?;
-        if text.contains("No such file") { Ok(()) } else { Err(text) }
+        if text.contains("/no/such/folder does not exist") { Ok(()) } else { Err(text) }
     });
     child.kill().expect("killed");
     child.wait().expect("gone");

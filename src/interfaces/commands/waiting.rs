@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_client::documents::{JobDetails, WhyDetails};
 use starling_model::JobState;
-use starling_model::cause::{Cause, Fault};
+use starling_model::cause::Cause;
 use starling_os::say;
 use tokio::time::Instant;
 
@@ -84,8 +84,7 @@ fn reason(job: &JobDetails, why: &WhyDetails) -> Option<String> {
         return (why.state != Some(JobState::Running)).then(|| format!("{id}: {}", plain(&why.summary)));
     };
     // Such a job is about to fail, and its end says the same.
-    let is_doomed =
-        cause.fault == Fault::Job.as_str() && job.attempt_causes.iter().any(|of| of.cause.code == cause.code);
+    let is_doomed = Cause::from_code(&cause.code).is_some_and(Cause::is_hopeless);
     if cause.is(Cause::Starting) || is_doomed {
         return None;
     }

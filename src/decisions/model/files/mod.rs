@@ -6,6 +6,7 @@
 //! confirmation can never name deleted bytes. docs/development/files.md explains the protocol.
 
 pub(crate) mod assessment;
+mod attempt_outputs;
 mod change;
 mod checkpoint;
 mod checkpoint_change;
@@ -33,6 +34,7 @@ mod unsaved;
 use std::collections::BTreeMap;
 
 pub use assessment::{AssessedSnapshot, Assessment};
+pub use attempt_outputs::{AttemptOutputs, Shortfall};
 pub use change::FilesChange;
 pub use checkpoint::{
     CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, CheckpointId, CheckpointState, Checkpointing, Snapshot,
@@ -46,7 +48,7 @@ pub use locality::dataset_sources;
 pub use logs::SmallLogs;
 #[doc(hidden)]
 pub use notes::FilesNote;
-pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
+pub use outputs::OutputsChange;
 pub use restricted::Restricted;
 pub use restriction::Restriction;
 pub use result::{ResultLayer, ResultStatus};

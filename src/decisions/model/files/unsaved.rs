@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use starling_base::Epoch;
 use starling_base::text::words;
 
-use super::NOTE_BYTES_MAX;
 use super::notes::cause_of_gap;
-use super::outputs::{AttemptOutputs, Gap, OutputsHistory, Shortfall};
+use super::outputs::{Gap, OutputsHistory};
+use super::{AttemptOutputs, NOTE_BYTES_MAX, Shortfall};
 
 /// How many files a message names.
 const NAMED_MAX: usize = 4;
