@@ -190,6 +190,7 @@ impl Peer {
             Input::Data(DataEvent::Racks(racks)) => {
                 self.with_executor(|exec, cx, gates| exec.on_racks(cx, gates, &racks))
             }
+            Input::Data(DataEvent::Measured(key, so_far)) => self.parts.executor.on_measured(key, so_far),
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
             Input::Data(DataEvent::UsageAtStart(state)) => self.parts.executor.on_usage_at_start(&state),
             Input::Data(DataEvent::WritesVolume(key)) => {

@@ -13,6 +13,7 @@ use starling_model::record::extension::Amendment;
 use starling_model::record::files::{
     Assessment, AttemptOutputs, SmallLogs, Snapshot, UnfinishedFile, UnsavedOutputs,
 };
+use starling_model::record::measured::metrics::Reported;
 use starling_model::report::racks;
 use starling_model::spec::files::{S3Address, Tree};
 
@@ -150,6 +151,19 @@ pub struct KeptCheckpoints {
     pub keep: u8,
 }
 
+/// What has been measured of an attempt so far.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Measurement {
+    /// The metrics that its program has reported, unless its samples were not read.
+    pub metrics: Option<Reported>,
+    /// The energy that its GPUs have used, if that is measured.
+    pub gpu_joules: Option<u64>,
+    /// What its rented machines cost in an hour, in millionths of a US dollar, if it has any.
+    pub rent_usd_micro: Option<u64>,
+    /// Whether the attempt has ended.
+    pub is_final: bool,
+}
+
 /// News from the data service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataEvent {
@@ -172,6 +186,9 @@ pub enum DataEvent {
     RunsInPlace(AttemptKey),
     /// An attempt is about to start with a writable volume that other clusters do not share.
     WritesVolume(AttemptKey),
+    /// Precedes the news of an attempt's start, a snapshot or its end, if it has a price or has reported metrics. The
+    /// core writes both to the job's record at once.
+    Measured(AttemptKey, Box<Measurement>),
     /// A verification has ended.
     Verified {
         /// The tree.

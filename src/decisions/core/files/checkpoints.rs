@@ -14,6 +14,8 @@ use starling_model::record::files::{
     AssessedSnapshot, Assessment, CheckpointChange, DropCause, OutputsChange, Snapshot, UnsavedOutputs,
 };
 use starling_model::record::leases::pause;
+use starling_model::record::measured::metrics::Reported;
+use starling_model::record::measured::{Carrier, Measured};
 use starling_model::record::trace::{self, SpanNote};
 use starling_model::record::{Birth, resume};
 use starling_model::report::{Liveness, View};
@@ -47,6 +49,8 @@ pub(crate) struct SnapshotReporter {
     pub birth: Birth,
     pub placement: PlacementSpec,
     pub copies: u8,
+    /// What the attempt has reported so far, for the record to keep with its next checkpoint.
+    pub metrics: Option<Reported>,
 }
 
 #[derive(Debug, Default)]
@@ -109,7 +113,8 @@ fn plan(
 fn send_ahead(cx: &mut Context, key: AttemptKey, record: &JobRecord) -> Option<()> {
     let birth = record.birth.clone();
     let placement = record.spec.placement.clone();
-    let reporter = SnapshotReporter { birth, placement, copies: record.spec.checkpointing()?.copies };
+    let copies = record.spec.checkpointing()?.copies;
+    let reporter = SnapshotReporter { birth, placement, copies, metrics: None };
     let plan = plan(cx, key.job, &reporter, record.moving.as_ref().map(|intent| &intent.to))?;
     let to = plan.add.into_iter().map(|home| home.peer).filter(|peer| *peer != cx.cfg.name).collect();
     let flow = Box::new(Flow::of_job(Class::Checkpoint, &record.spec, "next checkpoint"));
@@ -124,20 +129,19 @@ fn add(
     plan: holders::Plan,
     assessment: Option<Assessment>,
     unsaved: Option<UnsavedOutputs>,
+    metrics: Option<Reported>,
 ) -> Task {
-    match (assessment, unsaved) {
-        (Some(assessment), unsaved) => Task::Amend(Amendment::Snapshot(Box::new(AssessedSnapshot {
-            epoch,
-            snapshot,
-            plan,
-            unsaved,
-            assessment,
-        }))),
-        (None, Some(unsaved)) => {
-            Task::Amend(Amendment::Outputs(OutputsChange::Snapshot { epoch, snapshot, plan, unsaved }))
+    let carrier = match (assessment, unsaved) {
+        (Some(assessment), unsaved) => {
+            let assessed = AssessedSnapshot { epoch, snapshot, plan, unsaved, assessment };
+            Carrier::Amendment(Amendment::Snapshot(Box::new(assessed)))
         }
-        (None, None) => Task::Job(CheckpointChange::Add { epoch, snapshot, plan }.into()),
-    }
+        (None, Some(unsaved)) => {
+            Carrier::Amendment(Amendment::Outputs(OutputsChange::Snapshot { epoch, snapshot, plan, unsaved }))
+        }
+        (None, None) => Carrier::Change(CheckpointChange::Add { epoch, snapshot, plan }.into()),
+    };
+    Task::Amend(Amendment::Measured(Box::new(Measured { epoch, carrier, metrics, cost: None })))
 }
 
 impl Checkpoints {
@@ -158,7 +162,8 @@ impl Checkpoints {
             DataEvent::Snapshot { snapshot, assessment, unsaved_outputs, .. } => {
                 let to = self.0.get(&key).and_then(|attempt| attempt.destination.as_ref());
                 let Some(plan) = plan(cx, key.job, &reporter, to) else { return };
-                (Step::Add(snapshot.sequence), add(key.epoch, snapshot, plan, assessment, unsaved_outputs))
+                let task = add(key.epoch, snapshot, plan, assessment, unsaved_outputs, reporter.metrics);
+                (Step::Add(snapshot.sequence), task)
             }
             DataEvent::HashingSnapshot(_) => (Step::Plan, Task::Read),
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {

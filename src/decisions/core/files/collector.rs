@@ -181,6 +181,8 @@ impl Collector {
             birth: row.birth.clone(),
             placement: row.placement.clone(),
             copies: row.checkpoint_copies?,
+            // The record got them with the attempt's end.
+            metrics: None,
         })
     }
 

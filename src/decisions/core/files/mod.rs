@@ -276,6 +276,7 @@ impl Files {
             | DataEvent::FolderSizes(_)
             | DataEvent::NodeDisks(_)
             | DataEvent::Racks(_)
+            | DataEvent::Measured(..)
             | DataEvent::NativeQueue(_)
             | DataEvent::UsageAtStart(_)
             | DataEvent::PoolTroubles(_)

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use starling_base::{Home, PeerName, Span};
 use starling_model::JobRecord;
 use starling_model::record::Change;
+use starling_model::record::extension::Amendment;
+use starling_model::record::measured::Carrier;
 use starling_protocol::message::{Message, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::value::Value;
 
@@ -41,6 +43,7 @@ pub(crate) fn spare_homes<P>(members: Members, op: &Op<P>) -> Vec<PeerName> {
         // A seal begins a move to other replicas, which the old replicas must know of.
         Task::Job(Change::Seal { .. }) => false,
         Task::Job(_) | Task::Create(_, Fresh::Yes | Fresh::Keyed) => true,
+        Task::Amend(Amendment::Measured(ref measured)) => matches!(measured.carrier, Carrier::Change(_)),
         _ => false,
     };
     let first = op.phase == Phase::Accepting && op.resends == 0 && op.conflicts == 0 && !op.installs;

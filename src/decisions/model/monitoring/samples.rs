@@ -3,6 +3,8 @@
 //! A series has one point for each `step_ms` since the attempt's start. When it would outgrow [`POINTS_MAX`], neighbouring
 //! points are averaged and the step doubles, so it always covers the whole attempt. A metric also keeps its [`reports`].
 
+#[path = "samples_curves.rs"]
+pub mod curves;
 #[path = "samples_reports.rs"]
 mod reported;
 

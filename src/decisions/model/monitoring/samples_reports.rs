@@ -8,7 +8,7 @@ use super::VALUE_MAX;
 /// The most reports of one metric.
 pub const REPORTS_MAX: usize = 256;
 /// The fewest reports worth keeping: the first, the last, the lowest and the highest.
-const REPORTS_MIN: usize = 4;
+pub const REPORTS_MIN: usize = 4;
 
 /// One value as the program printed it.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -38,6 +38,16 @@ pub(super) struct Reports {
 }
 
 impl Reports {
+    /// At most so many of these reports.
+    pub fn thinned(reports: &[Report], most: usize) -> Self {
+        let mut all = Self::default();
+        for (number, report) in (0..).zip(reports) {
+            all.push(number, *report);
+        }
+        all.thin(most);
+        all
+    }
+
     pub fn is_empty(&self) -> bool {
         self.values.is_empty()
     }

@@ -34,6 +34,9 @@ pub enum Amendment {
     SmallLogs(Box<SmallLogs>, Option<OutputsChange>),
     /// An automatic snapshot is listed.
     Snapshot(Box<AssessedSnapshot>),
+    /// An attempt's metrics or cost are noted, in the same write as its start, a checkpoint or its end.
+    #[doc(hidden)]
+    Measured(Box<super::measured::Measured>),
     /// A recovered record gets checkpoints or outputs back.
     Salvage(Box<Salvage>),
     /// An attempt that was given up has ended at a surviving cluster, which will hand over its work.
@@ -143,6 +146,7 @@ impl JobRecord {
                 let _ = next.add_small_logs(logs);
             }
             Amendment::Snapshot(added) => next.add_assessed(added)?,
+            Amendment::Measured(measured) => return measured.apply(self),
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::Retain(wanted) => next.retain_as(*wanted)?,
@@ -182,6 +186,7 @@ impl JobRecord {
             }
             Amendment::SmallLogs(logs, None) => self.attempts_with_logs().contains(&logs.epoch),
             Amendment::Snapshot(added) => self.files.checkpointing.newest == Some(added.id()),
+            Amendment::Measured(measured) => measured.is_in(self),
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::Retain(wanted) => self.retention() == *wanted,

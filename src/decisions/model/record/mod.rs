@@ -28,6 +28,7 @@ pub mod groups;
 mod job_input;
 pub mod leases;
 pub mod local_volumes;
+pub mod measured;
 pub mod notification;
 pub mod origin;
 pub mod recovery;

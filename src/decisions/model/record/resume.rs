@@ -142,6 +142,7 @@ impl JobRecord {
         }
         self.inherit_outputs_history(from);
         self.inherit_remarks(from);
+        super::measured::metrics::inherit(self, from, None);
         for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
             self.share_tree(input.role, input);
         }

@@ -15,10 +15,11 @@ use starling_base::{Instant, PeerName, Span, lock};
 use starling_data::Hold;
 use starling_model::files::flow::Flow;
 use starling_model::record::files::{Assessment, Snapshot, UnsavedOutputs};
+use starling_model::record::measured::metrics::Reported;
 use starling_os::clock;
-use starling_os::task::SpawnBoxed;
+use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::AttemptKey;
-use starling_protocol::data::DataEvent;
+use starling_protocol::data::{DataEvent, Measurement};
 use starling_spool::Problem;
 pub use starling_spool::Progress;
 use starling_supervisor::attempts::account;
@@ -42,6 +43,8 @@ const SPACING_MAX: Span = Span::secs(2);
 /// How long a commit must be stuck before `--wait` fails. Until then, a peer that is to hold a copy tries again, and
 /// another peer may take its place.
 const STUCK_AFTER: Span = Span::secs(30);
+/// A checkpoint is listed without the attempt's metrics if reading them takes longer.
+const METRICS_WITHIN: Span = Span::secs(1);
 
 /// A snapshot in the peer's store.
 #[derive(Clone)]
@@ -261,6 +264,19 @@ impl CheckpointReporter {
         }));
     }
 
+    /// Gives the core the metrics that the attempt has reported, which the record then keeps with its next checkpoint.
+    async fn tell_metrics(&self, key: AttemptKey) {
+        let backend = self.backend.clone();
+        let is_encrypted = self.trees.is_encrypted();
+        let read = task::spawn_blocking(move || Some(Reported::of(&backend.samples(key)?, is_encrypted)));
+        if let Ok(Ok(Some(metrics))) = tokio::time::timeout(METRICS_WITHIN.to_std(), read).await
+            && !metrics.is_empty()
+        {
+            let measurement = Measurement { metrics: Some(metrics), ..Measurement::default() };
+            self.core.tell(DataEvent::Measured(key, Box::new(measurement))).await;
+        }
+    }
+
     /// Returns when the attempt has ended and all of its snapshots are listed, or with the reason why the last is not.
     async fn report(&self, workspace: &Workspace, key: AttemptKey, attempt: &Attempt) -> Option<String> {
         let mut importer =
@@ -269,6 +285,8 @@ impl CheckpointReporter {
         let mut questions = Repeater::default();
         // The snapshot that is being offered, and from when on.
         let mut turn: Option<(u64, Instant)> = None;
+        // The snapshot for which the metrics were last read.
+        let mut measured = None;
         loop {
             let answer = lock(&attempt.answers).progress.clone();
             let answered = answer.is_some();
@@ -298,6 +316,9 @@ impl CheckpointReporter {
                 if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
                     && offers.is_due(snapshot.sequence)
                 {
+                    if measured.replace(snapshot.sequence) != Some(snapshot.sequence) && !finishing {
+                        self.tell_metrics(key).await;
+                    }
                     let assessment = assessment.clone();
                     let unsaved_outputs = unsaved_outputs.clone();
                     self.core.tell(DataEvent::Snapshot { key, snapshot, assessment, unsaved_outputs }).await;

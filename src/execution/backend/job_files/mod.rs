@@ -79,6 +79,10 @@ pub trait Trees: Send + Sync + 'static {
     fn keeps_times(&self) -> bool {
         true
     }
+    /// Whether the peer encrypts the files that it stores.
+    fn is_encrypted(&self) -> bool {
+        false
+    }
     /// The runtime for bulk work.
     fn runtime(&self) -> &tokio::runtime::Handle;
     /// The local copy of a tree, fetched first if necessary.

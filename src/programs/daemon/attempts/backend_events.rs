@@ -7,14 +7,16 @@ use starling_backend::Backend;
 use starling_base::Span;
 use starling_event_loop::CoreHandle;
 use starling_model::Outcome;
+use starling_model::monitoring::samples::Samples;
 use starling_model::record::leases::pause;
+use starling_model::record::measured::metrics::Reported;
 use starling_model::report::{CapacityReport, Inventory, Item, NodeTotals, View, partition_limits, racks};
 use starling_model::resources::drivers::{self, Drivers, Versions};
 use starling_model::resources::energy::EnergyReport;
 use starling_peering::gossip::Facet;
 use starling_peering::mesh::Mesh;
 use starling_protocol::api::NodesNews;
-use starling_protocol::data::DataEvent;
+use starling_protocol::data::{DataEvent, Measurement};
 use starling_protocol::{BackendEvent, Input};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -41,6 +43,8 @@ pub struct BackendEvents {
     pub replicas: Arc<crate::services::replicas::Replicas>,
     pub monitor: Arc<crate::resources::health::Monitor>,
     pub are_pauses_off: bool,
+    /// Whether this peer encrypts the files that it stores.
+    pub is_encrypted: bool,
 }
 
 impl BackendEvents {
@@ -118,7 +122,8 @@ impl BackendEvents {
                 self.give_back_on_full_disk(outcome).await;
             }
             self.replicas.hear(&event);
-            self.monitor.hear(&mut event).await;
+            let samples = self.measure(&event).await;
+            self.monitor.hear(&mut event, samples.as_ref());
             if let BackendEvent::Nodes(news) = event {
                 let racks = self.backend.racks();
                 if racks != self.racks {
@@ -152,6 +157,38 @@ impl BackendEvents {
                 return;
             }
         }
+    }
+
+    /// Gives the core the metrics and prices that it writes to the record with an attempt's start or end. Returns the
+    /// samples of an attempt that has ended.
+    async fn measure(&self, event: &BackendEvent) -> Option<Samples> {
+        let (BackendEvent::Started { key, .. } | BackendEvent::Ended { key, .. }) = *event else {
+            return None;
+        };
+        let is_final = matches!(event, BackendEvent::Ended { .. });
+        let read = if is_final { self.monitor.samples(key).await.ok() } else { Some(None) };
+        let metrics = read.as_ref().map(|samples| match samples {
+            Some(samples) => Reported::of(samples, self.is_encrypted),
+            None => Reported::default(),
+        });
+        let samples = read.flatten();
+        let rent = self.backend.machine_pools().and_then(|pools| pools.rate(key, false));
+        let terms = &self.capacity.terms;
+        let has_price = rent.is_some()
+            || self.capacity.price_milli > 0
+            || terms.tariff_milli > 0
+            || terms.energy.curve().is_some();
+        if has_price || metrics.as_ref().is_none_or(|metrics| !metrics.is_empty()) {
+            let joules = samples.as_ref().and_then(|samples| samples.energy_joules);
+            let measurement = Measurement {
+                metrics,
+                gpu_joules: joules.map(|joules| joules.round() as u64),
+                rent_usd_micro: rent.map(|usd| (usd * 1e6).round() as u64),
+                is_final,
+            };
+            self.core.input(Input::Data(DataEvent::Measured(key, Box::new(measurement)))).await;
+        }
+        samples
     }
 
     async fn give_back_on_full_disk(&self, outcome: &mut Outcome) {

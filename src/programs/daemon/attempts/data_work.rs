@@ -66,6 +66,9 @@ impl Trees for BackendTrees {
     fn may_have_users(&self) -> bool {
         self.lookup.may_have_users()
     }
+    fn is_encrypted(&self) -> bool {
+        starling_peering::data::encrypts(&self.data)
+    }
     fn keeps_times(&self) -> bool {
         self.lookup.mesh_supports(Feature::FileTimes)
     }

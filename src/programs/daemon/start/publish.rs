@@ -87,6 +87,7 @@ impl Startup<'_> {
             replicas: replicas.clone(),
             monitor: monitor.clone(),
             are_pauses_off: settings.extra.jobs.pause_limit.0 == 0,
+            is_encrypted: starling_peering::data::encrypts(data),
         };
         self.spawn("backend events", forwarder.run(receiver, energy, cancel.clone()));
         (capacity, events)

@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use starling_base::{CompactCollect, Now, Span, WallTime};
+use starling_model::record::measured::cost;
 use starling_model::report::CapacityReport;
 use starling_model::resources::{gpu, on_demand};
 use starling_model::timestamp::to_rfc3339;
@@ -29,7 +30,6 @@ const STRETCH_MAX_MS: u64 = 90 * 24 * HOUR_MS;
 const SILENCE_MAX_MS: u64 = 2 * HOUR_MS;
 /// After a restart, backends have this long to report the attempts that ended in the meantime.
 const SETTLE: Span = Span::secs(300);
-const JOULES_PER_KWH: f64 = 3.6e6;
 
 /// Gives the energy in joules that an attempt's GPUs have used so far, if it is measured. It may block.
 pub type Meter = Box<dyn Fn(AttemptKey) -> Option<f64> + Send>;
@@ -90,9 +90,8 @@ fn stretches(
     let whole_ms = (to_ms - last.at_ms) as f64;
     let gpus = last.gpus_milli as f64 / 1e3;
     let rated_watts = gpus * f64::from(gpu::watts(&last.account.model));
-    // A job can write to the file that its samples are in, so an impossible figure is not believed.
-    let joules_max = 3.0 * rated_watts * (last.ran_ms as f64 + whole_ms) / 1e3;
-    let measured = metered.filter(|joules| (0.0..=joules_max).contains(joules) && whole_ms > 0.0);
+    let ran_ms = last.ran_ms as f64 + whole_ms;
+    let measured = metered.filter(|joules| cost::is_possible(*joules, rated_watts, ran_ms) && whole_ms > 0.0);
     let watts = match measured {
         Some(joules) => (joules - last.gpu_joules as f64).max(0.0) / whole_ms * 1e3,
         None => rated_watts,
@@ -104,8 +103,7 @@ fn stretches(
         let at_ms = to_ms.min((from_ms / HOUR_MS + 1) * HOUR_MS);
         let seconds = (at_ms - from_ms) as f64 / 1e3;
         let joules = watts * seconds * f64::from(site.pue_milli) / 1e3;
-        let usd = rent.unwrap_or(gpus * site.price_milli as f64 / 1e3) * seconds / 3_600.0
-            + joules / JOULES_PER_KWH * site.terms.mean_rates(WallTime(from_ms), WallTime(at_ms)).usd_per_kwh;
+        let usd = cost::usd(site, gpus, watts, rent, WallTime(from_ms), WallTime(at_ms));
         runs.push(Run {
             at_ms,
             from_ms,

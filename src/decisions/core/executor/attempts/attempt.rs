@@ -10,6 +10,9 @@ use starling_model::record::leases::pause;
 use starling_model::spec::JobSpec;
 use starling_model::{JobRecord, Outcome, Placement};
 use starling_protocol::api::{AttemptKey, NodeShare, Now, Unreachable};
+use starling_protocol::data::Measurement;
+
+use super::measured::Totals;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
@@ -29,6 +32,8 @@ pub(crate) struct Closed {
     pub(crate) note: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) nodes: Option<String>,
+    #[serde(default, skip_serializing_if = "Totals::is_empty")]
+    pub(crate) totals: Totals,
 }
 
 /// An attempt's durable row.
@@ -117,6 +122,8 @@ pub(crate) struct Attempt {
     pub(crate) end_proposed_at: WallTime,
     /// The progress of staging its files and image.
     pub(crate) staging: Option<Staging>,
+    /// The newest measurement of its metrics and cost.
+    pub(crate) measurement: Option<Box<Measurement>>,
     /// The backend's remark on how the attempt ended.
     pub(crate) note: Option<String>,
     /// The attempt's nodes, as the cluster's own scheduler names them.
@@ -151,6 +158,7 @@ impl Attempt {
             start_sent_at: None,
             end_proposed_at: now.wall,
             staging: None,
+            measurement: None,
             note: None,
             nodes: None,
             unreachable: None,

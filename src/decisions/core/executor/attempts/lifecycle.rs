@@ -14,10 +14,10 @@ use starling_model::record::{Change, NOTE_MAX};
 use starling_protocol::api::{AttemptKey, BackendEvent, Event, Table, Unreachable, Write};
 
 use super::attempt::{Attempt, Closed, Phase, row_key};
-use super::nodes;
+use super::{measured, nodes};
 use crate::executor::{Context, Effect, Executor, Gates, Leases, Purpose, Timer};
 use crate::register::acceptor::Value;
-use crate::register::proposer::{OpResult, Task};
+use crate::register::proposer::OpResult;
 
 impl Executor {
     /// After a restart, goes on recording the attempts that had ended. The others wait for `BackendEvent::Adopted`.
@@ -156,6 +156,7 @@ impl Executor {
         at: WallTime,
     ) {
         let taken = self.shares_with_port_of(key);
+        let totals = self.totals(cx, key, started_at, at);
         let Some(attempt) = self.attempts.get_mut(&key) else { return };
         attempt.phase = Phase::Closed;
         attempt.unreachable = None;
@@ -193,7 +194,7 @@ impl Executor {
         let text = format!("attempt {} ended: {outcome}{words}", key.epoch);
         let started_at = started_at.or(attempt.started_at);
         let nodes = attempt.nodes.clone();
-        attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes });
+        attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes, totals });
         self.sched.end(&key, cx.now.mono);
         self.allocations.contention.active_at = Some(cx.now.mono);
         self.prefetches.mark_unused(key.job);
@@ -213,6 +214,7 @@ impl Executor {
 
     /// Writes an attempt's start or end to its record, or else reads the record. A timer retries a failed write.
     pub fn sync_record(&mut self, cx: &mut Context, key: AttemptKey) {
+        let cost = self.hourly_cost(cx, key);
         let Some(attempt) = self.attempts.get_mut(&key) else { return };
         if attempt.busy {
             return;
@@ -230,13 +232,15 @@ impl Executor {
                     note: closed.note.clone(),
                     nodes: closed.nodes.clone(),
                 };
-                cx.propose_in_order(&attempt.row.birth, Task::Job(change), Purpose::Close(key));
+                let task = closed.totals.with(key.epoch, change);
+                cx.propose_in_order(&attempt.row.birth, task, Purpose::Close(key));
             }
             (Phase::Running, _) if !attempt.recorded => {
                 attempt.busy = true;
                 let at = attempt.started_at.unwrap_or(cx.now.wall);
                 let change = Change::Started { epoch: key.epoch, at, nodes: attempt.nodes.clone() };
-                cx.propose_in_order(&attempt.row.birth, Task::Job(change), Purpose::Started(key));
+                let task = measured::start(key.epoch, change, cost);
+                cx.propose_in_order(&attempt.row.birth, task, Purpose::Started(key));
             }
             (Phase::Starting | Phase::Running, _) => {
                 let birth = attempt.row.birth.clone();

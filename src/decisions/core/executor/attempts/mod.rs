@@ -8,6 +8,7 @@ pub(super) mod attempt;
 pub(super) mod grace;
 pub(super) mod in_place;
 pub(super) mod lifecycle;
+pub(super) mod measured;
 pub(super) mod nodes;
 pub(super) mod queries;
 pub(super) mod rebind;

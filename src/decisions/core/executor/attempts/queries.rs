@@ -55,11 +55,13 @@ impl Executor {
     /// Returns what is needed to list an attempt's snapshots in its job's record. `None` means that the attempt is not
     /// here, or that Starling stores no checkpoints for the job.
     pub fn reporter(&self, key: &AttemptKey) -> Option<SnapshotReporter> {
-        let Row { birth, spec, .. } = &self.attempts.get(key)?.row;
+        let attempt = self.attempts.get(key)?;
+        let Row { birth, spec, .. } = &attempt.row;
         Some(SnapshotReporter {
             birth: birth.clone(),
             placement: spec.placement.clone(),
             copies: spec.checkpointing()?.copies,
+            metrics: attempt.measurement.as_ref().and_then(|measurement| measurement.metrics.clone()),
         })
     }
 

@@ -246,6 +246,7 @@ impl Sequential for JobHistory {
 
 /// Whether a single change, applied by the production code, turns `old` into `new`.
 pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
+    let old = &crate::record::measured::as_in(old, new);
     let mut tries = Vec::new();
     let at = new.finished_at.unwrap_or_default();
     let newest = new.attempts.iter().rfind(|a| a.epoch == new.epoch);

@@ -7,8 +7,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, WallTime};
 use starling_model::cause::{Cause, Explanation};
+use starling_model::files::Role;
+use starling_model::monitoring::samples::curves::LastMetrics;
 use starling_model::record::files::ResultStatus;
 use starling_model::record::leases::pause;
+use starling_model::record::measured::{cost, metrics};
 use starling_model::record::retention::Retention;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::files::Tree;
@@ -59,6 +62,18 @@ pub struct JobDetails {
     /// The names of the secrets that it uses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
+    /// The last value of each reported metric. Those of an attempt that runs or was lost are as of its newest checkpoint.
+    /// A value that is not finite is left out, and so are all of a job that is bound to regions or compliance domains.
+    #[serde(default, skip_serializing_if = "LastMetrics::is_empty")]
+    #[schemars(with = "std::collections::BTreeMap<String, f64>")]
+    #[doc(hidden)]
+    pub metrics: LastMetrics,
+    /// What the job's attempts have cost so far, in thousandths of a US dollar. It is absent if none had a price.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cost_milli: Option<u64>,
+    /// The size of one copy of the job's code, checkpoints and outputs. Files that they share count for each of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_bytes: Option<u64>,
     /// The service whose replica it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
@@ -141,6 +156,9 @@ impl JobDetails {
             start_after_ms: record.start_time().map(|at| at.0),
             attempt_causes,
             secrets,
+            metrics: metrics::last(record),
+            cost_milli: cost::milli(record, crate::documents::wall_now()),
+            stored_bytes: Some(stored_bytes(record)),
             service,
             options,
             result,
@@ -244,6 +262,19 @@ impl JobDetails {
             && self.resumed_as.or(self.group_of).is_none()
             && checkpoints.is_some_and(|all| !all.kept.is_empty())
     }
+}
+
+fn stored_bytes(record: &JobRecord) -> u64 {
+    let mut counted = Vec::new();
+    let mut bytes: u64 = 0;
+    for stored in &record.files.trees {
+        let is_own = matches!(stored.role, Role::Code | Role::Checkpoint(_) | Role::Outputs(_));
+        if is_own && !counted.contains(&stored.tree.id) {
+            counted.push(stored.tree.id);
+            bytes = bytes.saturating_add(stored.tree.bytes.0);
+        }
+    }
+    bytes
 }
 
 impl std::ops::Deref for JobDetails {

@@ -120,7 +120,8 @@ impl Monitor {
     }
 
     /// Follows the backend's events. A failure that a bad node has caused becomes a stop, which costs no retry.
-    pub async fn hear(&self, event: &mut BackendEvent) {
+    /// `samples` are the last ones of an attempt that has ended.
+    pub fn hear(&self, event: &mut BackendEvent, samples: Option<&Samples>) {
         match event {
             BackendEvent::Started { key, .. } => {
                 lock(&self.state).attempts.entry(*key).and_modify(|attempt| attempt.has_started = true);
@@ -129,21 +130,20 @@ impl Monitor {
                 let names = starling_slurm::client::parse::hosts(nodes);
                 lock(&self.state).attempts.entry(*key).and_modify(|attempt| attempt.nodes.extend(names));
             }
-            BackendEvent::Ended { key, outcome, .. } => self.ended(*key, outcome).await,
+            BackendEvent::Ended { key, outcome, .. } => self.ended(*key, outcome, samples),
             BackendEvent::Nodes(_) | BackendEvent::GpusWithheld(_) => self.woken.notify_one(),
             _ => {}
         }
     }
 
-    async fn ended(&self, key: AttemptKey, outcome: &mut Outcome) {
+    fn ended(&self, key: AttemptKey, outcome: &mut Outcome, samples: Option<&Samples>) {
         let Some(mut attempt) = lock(&self.state).attempts.remove(&key) else { return };
-        let samples = if attempt.has_gpus { self.samples(key).await.ok().flatten() } else { None };
+        let samples = if attempt.has_gpus { samples } else { None };
         let tracker = &mut lock(&self.state).tracker;
         let assigned: Vec<String> =
             attempt.assigned(&tracker.nodes).map(|(_, node)| node.name.clone()).collect();
         attempt.nodes.extend(assigned);
-        let fault =
-            samples.as_ref().and_then(|samples| self.count_fault(tracker, key, &mut attempt, samples));
+        let fault = samples.and_then(|samples| self.count_fault(tracker, key, &mut attempt, samples));
         if *outcome == Outcome::Exited(0) {
             tracker.succeeded(&attempt.nodes, attempt.workload);
         } else if matches!(outcome, Outcome::Exited(_) | Outcome::Signaled(_)) {
@@ -183,7 +183,7 @@ impl Monitor {
 
     /// Reads an attempt's samples. The error is a read that has not ended in time, as on a shared file system that
     /// hangs.
-    async fn samples(&self, key: AttemptKey) -> Result<Option<Samples>, JoinHandle<Option<Samples>>> {
+    pub async fn samples(&self, key: AttemptKey) -> Result<Option<Samples>, JoinHandle<Option<Samples>>> {
         let backend = self.backend.clone();
         let mut read = tokio::task::spawn_blocking(move || backend.samples(key));
         match tokio::time::timeout(SAMPLES_WITHIN.to_std(), &mut read).await {

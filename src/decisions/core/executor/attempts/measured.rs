@@ -1,0 +1,109 @@
+//! Adds an attempt's metrics and cost to the writes of its start and its end.
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Epoch, WallTime};
+use starling_model::record::Change;
+use starling_model::record::extension::Amendment;
+use starling_model::record::measured::cost::{self, Cost};
+use starling_model::record::measured::metrics::Reported;
+use starling_model::record::measured::{Carrier, Measured};
+use starling_model::resources::gpu;
+use starling_protocol::api::AttemptKey;
+use starling_protocol::data::Measurement;
+
+use crate::executor::{Context, Executor};
+use crate::register::proposer::Task;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// What was measured of an attempt by its end. The default says that it has reported nothing and has no price.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Totals {
+    metrics: Reported,
+    /// The attempt's samples could not be read.
+    is_unread: bool,
+    cost: Option<Cost>,
+}
+
+impl Totals {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The write of the attempt's end.
+    pub(crate) fn with(&self, epoch: Epoch, close: Change) -> Task {
+        let metrics = (!self.is_unread).then(|| self.metrics.clone());
+        task(Measured { epoch, carrier: Carrier::Change(close), metrics, cost: self.cost })
+    }
+}
+
+/// The write of an attempt's start.
+pub(super) fn start(epoch: Epoch, started: Change, cost: Option<Cost>) -> Task {
+    if cost.is_none() {
+        return Task::Job(started);
+    }
+    task(Measured { epoch, carrier: Carrier::Change(started), metrics: None, cost })
+}
+
+fn task(measured: Measured) -> Task {
+    Task::Amend(Amendment::Measured(Box::new(measured)))
+}
+
+impl Executor {
+    /// Keeps a measurement for the attempt's next write to its record.
+    pub fn on_measured(&mut self, key: AttemptKey, measurement: Box<Measurement>) {
+        // A checkpoint's measurement may overtake the attempt's end.
+        if let Some(attempt) = self.attempts.get_mut(&key)
+            && attempt.measurement.as_ref().is_none_or(|known| !known.is_final)
+        {
+            attempt.measurement = Some(measurement);
+        }
+    }
+
+    /// What an attempt that starts now is expected to cost.
+    pub(super) fn hourly_cost(&self, cx: &Context, key: AttemptKey) -> Option<Cost> {
+        let now = cx.now.wall;
+        self.usd_micro(cx, key, now, WallTime(now.0.saturating_add(HOUR_MS))).map(Cost::PerHour)
+    }
+
+    /// The metrics and the cost of an attempt that has just ended.
+    pub(super) fn totals(
+        &self,
+        cx: &Context,
+        key: AttemptKey,
+        from: Option<WallTime>,
+        to: WallTime,
+    ) -> Totals {
+        let measurement = self.attempts.get(&key).and_then(|attempt| attempt.measurement.as_ref());
+        let Some(measurement) = measurement.filter(|measurement| measurement.is_final) else {
+            return Totals::default();
+        };
+        // As in the usage history, times by a node's clock are kept within those that this peer knows.
+        let cost = self.usage(key).and_then(|usage| {
+            let from = usage.held_at.or(from).or(usage.started_at)?.max(usage.placed_at.unwrap_or_default());
+            self.usd_micro(cx, key, from, to.min(cx.now.wall).max(from))
+        });
+        Totals {
+            metrics: measurement.metrics.clone().unwrap_or_default(),
+            is_unread: measurement.metrics.is_none(),
+            cost: cost.map(Cost::Total),
+        }
+    }
+
+    fn usd_micro(&self, cx: &Context, key: AttemptKey, from: WallTime, to: WallTime) -> Option<u64> {
+        let measurement = self.attempts.get(&key)?.measurement.as_ref()?;
+        let site = cx.view.members.get(&cx.cfg.name)?.report.as_ref()?.capacity.as_ref()?;
+        let usage = self.usage(key)?;
+        let gpus = usage.gpus_milli as f64 / 1e3;
+        let rated_watts = gpus * f64::from(gpu::watts(usage.model.as_deref().unwrap_or_default()));
+        let ms = to.0.saturating_sub(from.0) as f64;
+        let watts = match measurement.gpu_joules.map(|joules| joules as f64) {
+            Some(joules) if ms > 0.0 && cost::is_possible(joules, rated_watts, ms) => joules / ms * 1e3,
+            _ => rated_watts,
+        };
+        let rent = measurement.rent_usd_micro.map(|micro| micro as f64 / 1e6);
+        let usd = cost::usd(site, gpus, watts, rent, from, to);
+        (usd > 0.0).then(|| (usd * 1e6).round() as u64)
+    }
+}
