@@ -145,6 +145,8 @@ features! {
     ScriptLimits = "script-limits", None;
     /// Jobs that ask for GPUs by their memory.
     GpuMemory = "gpu-memory", None;
+    /// Arrays with the key `sweep`, and their trials.
+    Sweeps = "sweeps", None;
 }
 
 impl Feature {
@@ -320,6 +322,9 @@ impl JobOptions {
             start_after,
             after_each,
             after_later_start,
+            sweep,
+            parameters,
+            after_sweep,
         } = self;
         let needs = [
             (Feature::JobOptions, true),
@@ -331,6 +336,7 @@ impl JobOptions {
             (Feature::EndsWith, leader_rank.is_some() || leader_group.is_some()),
             (Feature::Racks, *within_rack || block.is_some()),
             (Feature::LaterStarts, start_after.is_some() || !after_each.is_empty() || *after_later_start),
+            (Feature::Sweeps, sweep.is_some() || !parameters.is_empty() || *after_sweep),
         ];
         needs.into_iter().filter_map(|(feature, needed)| needed.then_some(feature)).collect()
     }

@@ -178,7 +178,7 @@ impl JobRecord {
         // In an array that is awaited index by index, the id of the job with the same index is known only once that job
         // is opened, so the child names the whole array at first. See `dependency.rs`.
         let after = self.spec.options().after_each.into_iter().map(|birth| After { birth, on: On::Ok });
-        let spec = JobSpec {
+        let mut spec = JobSpec {
             name: name + &suffix,
             env,
             array: None,
@@ -186,6 +186,7 @@ impl JobRecord {
             hold: false,
             ..JobSpec::clone(&self.spec)
         };
+        crate::spec::sweep::fill::make_trial(&mut spec, index);
         let mut child = JobRecord::new(birth, spec, self.child_trace(rank), self.submitted_at);
         child.array_of = Some(ArrayOf { parent: self.id(), index });
         Some(child)

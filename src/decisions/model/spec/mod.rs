@@ -26,8 +26,10 @@ pub mod requirements;
 pub mod reserve;
 pub mod reserved;
 pub mod sbatch;
+pub(crate) mod setup;
 pub mod shards;
 pub mod start_after;
+pub mod sweep;
 pub mod variables;
 
 use std::collections::BTreeMap;

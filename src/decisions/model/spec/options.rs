@@ -89,6 +89,16 @@ pub struct JobOptions {
     /// The job waits for one that has `start_after` or `after_each`, whose record an older peer could not read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_later_start: bool,
+    /// The parameters of all jobs of this array.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub sweep: Option<super::sweep::Sweep>,
+    /// The values that this trial of a sweep has, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub parameters: BTreeMap<String, String>,
+    /// The job waits for a sweep or a trial, whose record an older peer could not read.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub after_sweep: bool,
 }
 
 impl JobOptions {

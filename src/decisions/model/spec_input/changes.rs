@@ -8,7 +8,7 @@ use crate::input::{Mistake, show};
 use crate::spec::files::{Checkpointing, Restriction};
 use crate::spec::job_input::source_of;
 use crate::spec::variables::is_set_by_peer;
-use crate::spec::{origin, reserved, sbatch};
+use crate::spec::{origin, reserved, sbatch, sweep};
 
 /// The keys that may be changed. The others decide whose job it is or what it consists of, or need checks that only a
 /// submission makes.
@@ -40,6 +40,7 @@ pub fn with_changes(spec: &JobSpec, changes: &Map<String, Value>) -> Result<JobS
         Err(other) => return Err(vec![other.to_string()]),
     };
     check(&old, &new).map_err(|mistake| vec![mistake])?;
+    sweep::fill::carry_over(&old, &mut new).map_err(|mistake| vec![mistake])?;
     keep_filled_in(old, &mut new);
     Ok(new)
 }
@@ -135,6 +136,9 @@ fn keep_filled_in(old: JobSpec, new: &mut JobSpec) {
     options.after_options = before.after_options;
     options.after_each = before.after_each;
     options.after_later_start = before.after_later_start;
+    options.after_sweep = before.after_sweep;
+    // The JSON of the job file has lost the order of the parameters.
+    options.sweep = before.sweep;
     new.env.extend(old.env.into_iter().filter(|(name, _)| is_set_by_peer(name)));
     new.set_options(&options);
     if new.image == old.image {

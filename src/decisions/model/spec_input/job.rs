@@ -6,6 +6,7 @@ use super::keys::{FAMILIAR_JOB, JOB};
 use super::parts::{self, SPAN_MAX, either, image};
 use super::{ParsedSpec, SpecDefaults, later};
 use crate::input::{Field, Fields, Mistakes, Value, fill, words};
+use crate::spec::array::ArraySpec;
 use crate::spec::options::JobOptions;
 use crate::spec::{Communication, JobSpec, OnLostContact, Then, limits};
 
@@ -89,14 +90,8 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     }
     let placement =
         fields.take("placement", m).and_then(|f| parts::placement(f, &gangs, run.as_ref(), &mut options, m));
-    let array = fields.take("array", m).and_then(|f| {
-        if groups.list.is_empty() {
-            super::array::array(f, m)
-        } else {
-            f.wrong(m, "a job with groups cannot be an array: submit it several times");
-            None
-        }
-    });
+    let sweep = fields.take("sweep", m);
+    let array = array(fields.take("array", m), sweep.as_ref(), !groups.list.is_empty(), &mut options, m);
     let mut after = fields.take("after", m).map(|f| super::array::after(f, m)).unwrap_or_default();
     options.reads_outputs = super::data::await_sources(&data.entries, &mut after, m);
     if options.reads_outputs {
@@ -167,7 +162,27 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         options.connect = super::connect::read(field, &spec, m);
         spec.set_options(&options);
     }
+    if let Some((field, sweep)) = sweep.zip(options.sweep) {
+        super::sweep::check(&field, &sweep, &spec, m);
+    }
     Some(ParsedSpec { spec, key: job_id.then_some(name), after, names_tenant, names_priority })
+}
+
+/// Reads `array` and `sweep`, each of which makes the job an array.
+fn array(
+    array: Option<Field>,
+    sweep: Option<&Field>,
+    has_groups: bool,
+    options: &mut JobOptions,
+    m: &mut Mistakes,
+) -> Option<ArraySpec> {
+    if has_groups {
+        array.as_ref().or(sweep)?.wrong(m, "a job with groups cannot be an array: submit it several times");
+        return None;
+    }
+    let Some(sweep) = sweep else { return super::array::array(array?, m) };
+    options.sweep = super::sweep::read(sweep, m);
+    super::sweep::array(array, options.sweep.as_ref()?, m)
 }
 
 fn named(field: Field, m: &mut Mistakes) -> Option<String> {

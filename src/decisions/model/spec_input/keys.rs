@@ -80,6 +80,7 @@ job_keys! {
         groups(entries("groups")): "list | at most 32 | none | [groups of nodes](../how-to/distributed-training.md#span-several-clusters) that start together, possibly in different clusters; not allowed in an array",
         traffic(entries("traffic")): "list | at most 1024 | none | the expected traffic between groups",
         array(of(&["integer", "string"])): "count, or index list | at most 10000 indices; `%K`: 1 to 1000 | none; all, at most 1000 at a time | makes a [job array](../how-to/distributed-training.md#job-arrays): `100` (indices 0 to 99), `1,5,10-20:2`, or `0-499%50` (at most 50 unfinished at a time)",
+        sweep(of(&["object", "array"])): "mapping or list | at most 10000 trials and 32 parameters; 1024 bytes for a value, 32 KiB in all | none | makes a [sweep](../how-to/distributed-training.md#sweeps), an array with a job for each trial: a grid such as `{lr: [1e-4, 3e-4], seed: 1..3}`, or a list with a mapping for each trial; `{lr}` in `run`, `setup` or `env` becomes the trial's value",
         after(one_or_more("after")): "job id, `any:ID`, mapping, or a list | at most 32 | none | dependencies: jobs that must finish first; see [`after`](#after)",
         connect(map_of(text())): "mapping of variables to `JOB:PORT` | at most 8 | none | each variable holds a local address that [leads to that port](../how-to/distributed-training.md#connect-jobs) of another job of the same submitter; `.GROUP:PORT` names a group of this job",
         reservation: "name | | | *later*: run inside a reservation",

@@ -32,6 +32,7 @@ mod schema;
 mod secrets;
 mod setup;
 mod slurm;
+mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -56,6 +57,7 @@ pub use quoting::quoted;
 pub use render::render_spec;
 pub use schema::schema;
 pub use setup::split_setup;
+pub use sweep::{sweep_lines, with_sweep};
 
 /// A valid job file.
 #[derive(Debug, Clone, PartialEq, Eq)]

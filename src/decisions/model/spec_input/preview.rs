@@ -20,7 +20,7 @@ const CREDENTIAL_CHARS_MIN: usize = 6;
 /// A hidden variable's value is also hidden in other places if it is too long to be an ordinary word.
 const UNIQUE_CHARS_MIN: usize = 12;
 /// The keys under which a number counts as it is spelled.
-const SPELLED: [&str; 5] = ["env", "run", "outputs", "min_driver", "min_cuda"];
+const SPELLED: [&str; 6] = ["env", "run", "sweep", "outputs", "min_driver", "min_cuda"];
 
 /// A job document without credentials.
 #[derive(Debug, Clone)]

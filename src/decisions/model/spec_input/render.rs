@@ -19,7 +19,14 @@ pub fn render_spec(spec: &JobSpec) -> String {
     for (key, value) in document(spec) {
         out.push_str(&key);
         out.push(':');
-        write(&mut out, &value, 1);
+        if key == "sweep"
+            && let Some(sweep) = spec.options().sweep
+        {
+            // The order of a grid's parameters decides the trials' indices, and `value` has lost it.
+            out.push_str(&super::sweep::block(&sweep));
+        } else {
+            write(&mut out, &value, 1);
+        }
     }
     out
 }
@@ -113,8 +120,13 @@ pub(super) fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     if spec.placement != PlacementSpec::default() || options.within_rack || options.block.is_some() {
         put("placement", placement(&spec.placement, &options));
     }
-    if let Some(array) = &spec.array {
-        put("array", json!(array.to_string()));
+    if let Some(array) = &spec.array
+        && let Some(text) = super::sweep::array_text(array, options.sweep.as_ref())
+    {
+        put("array", json!(text));
+    }
+    if let Some(sweep) = &options.sweep {
+        put("sweep", super::sweep::to_json(sweep));
     }
     let one = |a: &After| json!({"job": a.birth.id().to_string(), "on": a.on.as_str()});
     let mut after: Vec<Value> = spec.after.iter().map(one).collect();

@@ -1,14 +1,8 @@
 //! The `setup` key: a script that runs before `run`. Both become one command, so backends need not know of it.
 
 use crate::input::{Field, Mistakes, Value};
+use crate::spec::setup::{PREFIX, SHELL};
 use crate::spec::{Run, limits, sbatch};
-
-const SHELL: &str = "/bin/sh";
-/// A script whose arguments are the setup script and then the command. As in SkyPilot, a failed setup ends the job with
-/// code 100.
-const WRAPPER: &str =
-    "/bin/sh -c \"$1\" || { echo \"setup failed with exit code $?\" >&2; exit 100; }; shift; exec \"$@\"";
-const PREFIX: [&str; 4] = [SHELL, "-c", WRAPPER, "setup"];
 
 /// The command that runs the script in `field` and then `run`.
 pub(super) fn before(field: &Field, run: Run, m: &mut Mistakes) -> Option<Run> {

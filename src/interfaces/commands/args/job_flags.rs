@@ -14,12 +14,19 @@ pub(crate) fn extend(command: clap::Command, add: fn(clap::Command) -> clap::Com
     add(command).about(about)
 }
 
+/// The help of `--sweep`, for `run` and `submit`.
+pub(super) const SWEEP_HELP: &str = "Run a trial for each value, such as lr=1e-4,3e-4 or seed=1..3, with {lr} \
+    replaced in the command; several make a grid. It also takes a job file's `sweep` as JSON (repeatable)";
+
 /// The flags of `starling run` that [`RunArgs`] has no field for.
 #[derive(Debug, Args)]
 pub struct RunFlags {
     /// Every value of `--checkpoint`.
     #[arg(skip)]
     pub checkpoints: Vec<String>,
+    /// Every value of `--sweep`, which only `run` has.
+    #[arg(skip)]
+    pub sweep: Vec<String>,
     /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
@@ -70,12 +77,19 @@ impl RunFlags {
             .mut_arg("gpus", |flag| flag.value_parser(super::gpu_count_with_model).help(gpus))
     }
 
+    /// Adds `--sweep`, which the commands that share the other flags of `run` do not have.
+    pub fn add_sweep(run: clap::Command) -> clap::Command {
+        let flag = clap::Arg::new("sweep").long("sweep").value_name("NAME=VALUES").action(ArgAction::Append);
+        run.arg(flag.help(SWEEP_HELP))
+    }
+
     /// Reads the matches of a command that went through [`Self::add_to`].
     pub fn read(matches: &ArgMatches) -> Result<(RunArgs, Self), clap::Error> {
         let checkpoints = matches.get_many("checkpoint").into_iter().flatten().cloned().collect();
         let mut args = RunArgs::from_arg_matches(matches)?;
         args.gpu.splice(..0, super::raw_gpus(matches).and_then(|(model, _)| model).map(str::to_owned));
-        Ok((args, Self { checkpoints, ..Self::from_arg_matches(matches)? }))
+        let sweep = matches.try_get_many("sweep").ok().flatten().into_iter().flatten().cloned().collect();
+        Ok((args, Self { checkpoints, sweep, ..Self::from_arg_matches(matches)? }))
     }
 
     /// The flags that are options of sbatch, by name.

@@ -24,6 +24,8 @@ pub struct SubmitArgs {
     /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
+    #[arg(long, value_name = "NAME=VALUES", help = super::job_flags::SWEEP_HELP)]
+    pub sweep: Vec<String>,
     /// The tenant that the job is charged to, overriding the file
     #[arg(long)]
     pub tenant: Option<String>,
@@ -224,7 +226,7 @@ pub struct RunArgs {
     /// Run only on this cluster (repeatable)
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub cluster: Vec<PeerName>,
-    /// Submit a job array: a count (100) or indices (0-99, 1,5,10-20:2); add %N to run at most N at a time
+    /// Submit a job array: a count (100) or indices (0-99, 1,5,10-20:2); add %N to run at most N at a time. With --sweep, give only %N
     #[arg(long, value_name = "INDICES")]
     pub array: Option<String>,
     /// Upload this folder and run in a copy of it (default: the current folder, if the command names a file in it)
@@ -295,9 +297,12 @@ pub struct JobsArgs {
     /// Show this cluster's queue instead, in order, with the reason why each job waits
     #[arg(long, value_name = "CLUSTER", conflicts_with_all = ["tenant", "user", "mine", "states", "name", "cluster", "since", "until", "before", "array", "complete"])]
     pub at: Option<PeerName>,
-    /// List the jobs of this array, and compare the metrics that they report (otherwise an array is shown as one row)
+    /// List the jobs of this array, with their parameters and the metrics that they report (otherwise an array is shown as one row)
     #[arg(long, value_name = "ID")]
     pub array: Option<String>,
+    /// Sort all matching jobs by this metric or parameter, lowest first; -NAME puts the highest first
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true, conflicts_with_all = ["at", "before"])]
+    pub sort: Option<String>,
     /// Exit with code 7 unless every peer answered
     #[arg(long)]
     pub complete: bool,

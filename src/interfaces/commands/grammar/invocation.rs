@@ -116,6 +116,7 @@ struct TableFlags {
 pub fn command_line() -> clap::Command {
     extend(Cli::command(), |all| TableFlags::augment_args(Action::augment_subcommands(all)))
         .mut_subcommand("run", RunFlags::add_to)
+        .mut_subcommand("run", RunFlags::add_sweep)
         .mut_subcommand("move", |command| command.mut_arg("cluster", |cluster| cluster.required(false)))
         .mut_subcommand("doctor", DoctorArgs::augment_args)
         .mut_subcommand("chaos", ChaosFlags::augment_args)

@@ -26,13 +26,15 @@ use crate::{CommandContext, CommandResult, Failure, Reply, exit};
 
 /// How much of a command or script is shown. `--json` has all of it.
 const COMMAND_WIDTH: usize = 300;
+/// How many lines of a sweep are shown.
+const SWEEP_LINES_MAX: usize = 32;
 
 /// `starling jobs`
 pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
     if let Some(cluster) = &args.at {
         return queue(ctx, cluster, args.limit).await;
     }
-    let mut path = format!("/v1/jobs?limit={}", args.limit);
+    let mut path = format!("/v1/jobs?limit={}", if args.sort.is_some() { sweep::PAGE } else { args.limit });
     let since = moment(&args.since);
     let until = moment(&args.until);
     let cluster = args.cluster.as_ref().map(ToString::to_string);
@@ -60,7 +62,8 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
             path.push_str(&format!("&{name}={}", escape(value)));
         }
     }
-    let list: JobDetailsList = ctx.client.get(&path).await?;
+    let mut list: JobDetailsList = ctx.client.get(&path).await?;
+    let comparison = sweep::compare(ctx, &path, &mut list, &args).await?;
     let style = ctx.style;
     let headings = [
         "ID", "NAME", "STATE", "TENANT", "USER", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE",
@@ -92,6 +95,9 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
     }
     crate::users::login::note_omitted_jobs(ctx).await;
     let mut text = if list.jobs.is_empty() { "no jobs\n".to_owned() } else { table.render() };
+    text = comparison
+        .table(ctx, |job| [last_cluster(job), run_time(job, now).map_or_else(|| "-".into(), brief)])
+        .unwrap_or(text);
     if list.truncated {
         let next = list.next.as_deref().map_or_else(String::new, |next| {
             format!(", or show the next page with --before {}", plain(next))
@@ -103,9 +109,7 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
     }
     let code = if args.complete && !list.unanswered.is_empty() { exit::PARTIAL } else { exit::OK };
     let mut reply = Reply::new(&list, text).with_code(code);
-    if args.array.is_some() {
-        sweep::add_metrics(ctx, &list.jobs, &mut reply).await;
-    }
+    comparison.add_to(&mut reply.document);
     Ok(reply)
 }
 
@@ -238,6 +242,7 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
     } else {
         rows.extend(job.spec.iter().flat_map(command_rows));
     }
+    rows.extend(sweep_rows(job));
     rows.extend(
         job.spec
             .as_ref()
@@ -329,6 +334,20 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
         text.push_str(&attempts_table(style, job, 0, now));
     }
     text
+}
+
+/// A sweep as its job file has it, or a trial's own parameters.
+fn sweep_rows(job: &JobDetails) -> Vec<(&'static str, String)> {
+    let sweep = job.options.as_ref().and_then(|options| options.sweep.as_ref());
+    let mut lines = sweep.map(starling_model::spec_input::sweep_lines).unwrap_or_default();
+    if lines.len() > SWEEP_LINES_MAX {
+        let more = lines.len() - SWEEP_LINES_MAX;
+        lines.truncate(SWEEP_LINES_MAX);
+        lines.push(format!("and {more} more"));
+    }
+    lines.extend(job.parameters.iter().map(|(name, value)| format!("{name}={}", shell_word(value))));
+    let mut title = if sweep.is_some() { "sweep" } else { "parameters" };
+    lines.iter().map(|line| (std::mem::take(&mut title), shorten(line, Some(COMMAND_WIDTH)))).collect()
 }
 
 /// A job's setup script and its command, each on one line.

@@ -72,7 +72,7 @@ pub async fn run(ctx: &CommandContext, args: RunArgs, flags: RunFlags) -> Comman
     let here = Path::new(".");
     // In an image, an absolute path is the image's own.
     let names = |command| named_files::names_a_file(command, here, args.image.is_none());
-    let names_a_file = names(&args.command) || names(flags.setup.as_slice());
+    let names_a_file = names(&args.command) || names(flags.setup.as_slice()) || names(&flags.sweep);
     run_in(ctx, args, flags, names_a_file).await
 }
 
@@ -104,7 +104,7 @@ pub async fn run_in(
     {
         document["workdir"] = json!(upload::in_place(&folder)?);
     }
-    let document = document.to_string().into_bytes();
+    let document = crate::spec::sweep_flag::apply(document.to_string().into_bytes(), &flags.sweep)?;
     for warning in &shell_script::warnings(&document) {
         say!("starling: {warning}");
     }

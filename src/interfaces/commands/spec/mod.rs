@@ -14,4 +14,5 @@ pub(crate) mod sbatch;
 pub(crate) mod script_files;
 pub(crate) mod shell_script;
 pub(crate) mod slurm_site;
+pub(crate) mod sweep_flag;
 pub(crate) mod upload;

@@ -105,6 +105,7 @@ pub(super) async fn read_submission(
     let mut spec = Box::new(submission.spec);
     grace::fill_in(api, &mut spec);
     admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
+    require_sweeps(api, &spec)?;
     Box::pin(job_inputs::resolve(api, lookups, &mut spec)).await?;
     for (text, on) in submission.after {
         // The other job must exist already, so dependencies cannot form a cycle.
@@ -130,6 +131,20 @@ pub(super) async fn read_submission(
         spec.weigh_groups();
     }
     Ok((spec, submission.key))
+}
+
+/// Refuses a sweep that an older member could neither store nor run. The Python package then submits a plain array.
+fn require_sweeps(api: &Api, spec: &JobSpec) -> ApiResult<()> {
+    if spec.array.is_some()
+        && spec.options().sweep.is_some()
+        && let Some(older) = api.handle.view().members.values().find(|m| m.supports(Feature::Sweeps).is_no())
+    {
+        let peer = &older.peer;
+        return Err(ApiError::Conflict(format!(
+            "{peer} runs a version that has no sweeps; upgrade it first, or submit an array"
+        )));
+    }
+    Ok(())
 }
 
 /// Gives a job its caller's defaults, and fails unless the caller may submit it. This comes before any look-up for it.

@@ -59,6 +59,9 @@ pub struct JobDetails {
     /// The job's earliest start, in milliseconds since 1970, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_after_ms: Option<u64>,
+    /// The values that a trial of a sweep has, as they were spelled, by name.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub parameters: std::collections::BTreeMap<String, String>,
     /// The names of the secrets that it uses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
@@ -155,6 +158,7 @@ impl JobDetails {
             cause,
             start_after_ms: record.start_time().map(|at| at.0),
             attempt_causes,
+            parameters: starling_model::spec::sweep::parameters(&record.spec),
             secrets,
             metrics: metrics::last(record),
             cost_milli: cost::milli(record, crate::documents::wall_now()),

@@ -6,6 +6,7 @@ pub const EXAMPLES: &[&str] = &[
     "run --gpus 2 --checkpoint ./results -- python train.py",
     "run --data job:train -- python evaluate.py",
     "run --cluster berlin --array 0-9 -e LR=0.01 -- ./sweep.sh",
+    "run --sweep lr=1e-4,3e-4 -- python train.py --lr {lr}",
     "submit job.yaml",
     "submit train.sbatch --env EPOCHS=3 --wait",
     "resume train",
