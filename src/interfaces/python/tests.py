@@ -132,6 +132,42 @@ class PackageTests(unittest.TestCase):
         self.assertEqual(sweep.trials()[0].job.metrics(), {})
         self.fails("not_found", sweep.best, "accuracy")
 
+    def test_a_sweep_is_found_by_its_name_and_its_trials_are_sorted(self):
+        report = "echo starling-metrics: loss=$((10 - {size} - $SEED))"
+        grid = {"size": [5, 1], "seed": range(2)}
+        sweep = self.mesh.sweep(["sh", "-c", report], grid, name="found", env={"SEED": "{seed}"}, cpus="100m")
+        self.assertEqual(sweep.wait().document["spec"]["run"], {"Argv": ["sh", "-c", report]})
+        found = self.mesh.job("found")
+        self.assertEqual(found.best("loss").parameters, {"size": "5", "seed": "1"})
+        self.assertEqual(found.parameters[2], {"size": "1", "seed": "0"})
+        ranked = self.mesh.jobs(array=sweep, sort="-loss", limit=3)
+        self.assertEqual([job.listed.name for job in ranked], ["found-2", "found-3", "found-0"])
+        with mock.patch("starling_mesh._client.PAGE_JOBS", 3):
+            self.assertEqual(len(self.mesh.jobs(array=sweep, states=["succeeded", "failed"])), 4)
+        self.assertEqual(self.mesh.jobs(name="found")[0].parameters, found.parameters)
+
+    def test_sweeps_that_the_key_cannot_express_run_as_they_did(self):
+        cases = {"code": (["sh", "-c", "{x}"], "x", "echo a; echo b"), "name": (["echo", "{x y}"], "x y", "a\nb")}
+        for case, (command, name, value) in cases.items():
+            sweep = self.mesh.sweep(command, {name: [value]}, key=case, cpus="100m")
+            sweep.wait()
+            self.assertEqual(list(sweep.trials()[0].job.logs()), ["a", "b"])
+            self.assertEqual(self.mesh.job(sweep).parameters, [{name: value}])
+
+    def test_a_key_finds_the_script_that_an_earlier_release_submitted(self):
+        script = 'case $((STARLING_ARRAY_INDEX / 1 % 1)) in\n0) _0=7;;\nesac\nexec echo "$_0"'
+        old = self.mesh.run(script, name="sweep", array="0-0", hold=True, key="old")
+        self.addCleanup(old.cancel)
+        self.assertEqual(self.mesh.sweep(["echo", "{n}"], {"n": [7]}, hold=True, key="old").id, old.id)
+
+    def test_a_job_stands_for_its_id(self):
+        first = self.mesh.run("echo made >file", output="file", cpus="100m")
+        read = 'cat "$STARLING_DATA/file"'
+        readers = [self.mesh.run(read, data=[first], after=first), self.mesh.submit({"run": read, "data": first})]
+        for reader in readers:
+            reader.wait()
+            self.assertEqual(list(reader.logs()), ["made"])
+
     def test_mistaken_sweeps_are_refused(self):
         grids = [{}, {"n": []}, {"n": "ab"}, {"n": 1}, {"m": [1]}, {"n": range(10**12)}, {"n": ["x" * 40_000]}]
         for parameters in [*grids, [], [{}], [{"n": 1}, {"m": 1}]]:

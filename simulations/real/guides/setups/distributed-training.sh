@@ -32,6 +32,11 @@ ID=$(id_of sweep)
 #: inline starling logs ID
 #: inline starling wait ID
 #: replace ID => $ID
+#: before starling run --name tune
+save tune.py 'import sys; print("starling-metrics: loss=" + sys.argv[2])'
+#: file name: grid => grid.yaml
+#: after name: grid
+quietly starling submit --wait --sweep lr=0.1 grid.yaml
 #: file after: [ => after.yaml
 #: after after: [
 sed -i "s/abcd2345/$(id_of large)/; s/efgh4567.3/$ID.1/; \$a run: 'true'" after.yaml

@@ -4,12 +4,24 @@ from __future__ import annotations
 
 import json
 import os
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ._command import CommandLine, Option, PathName, StarlingError, Value, find_binary
-from ._job import Job, command_words, submit
-from ._sweep import Parameters, Sweep, plan, with_names
+from ._command import (
+    CommandLine,
+    Document,
+    IncompleteResult,
+    Option,
+    PathName,
+    StarlingError,
+    Value,
+    find_binary,
+    flags,
+    with_ids,
+)
+from ._job import Job, _status, command_words, submit
+from ._sweep import PAGE_JOBS, TRIALS_MAX, Parameters, Sweep, submit_sweep
 
 
 class Client:
@@ -39,12 +51,15 @@ class Client:
 
         The current folder is uploaded if the command names a file in it. `workdir` names a folder to upload.
         """
-        return Job(self._command, submit(self._command, "run", options, command_words(command)))
+        id = submit(self._command, "run", options, command_words(command))
+        return (Sweep if options.get("sweep") else Job)(self._command, id)
 
     def submit(self, job: PathName | Mapping[str, Any], **options: Option) -> Job:
         """Submits any file that `starling submit` reads, or a job file's keys as a mapping."""
-        file, text = ("-", json.dumps(dict(job), default=os.fspath)) if isinstance(job, Mapping) else (job, "")
-        return Job(self._command, submit(self._command, "submit", options, [os.fspath(file)], text))
+        file, text = ("-", json.dumps(with_ids(job), default=os.fspath)) if isinstance(job, Mapping) else (job, "")
+        id = submit(self._command, "submit", options, [os.fspath(file)], text)
+        is_sweep = options.get("sweep") or isinstance(job, Mapping) and "sweep" in job
+        return (Sweep if is_sweep else Job)(self._command, id)
 
     def sweep(
         self, command: Sequence[Value], parameters: Parameters, *, at_once: int | None = None, **options: Option
@@ -55,24 +70,52 @@ class Client:
         """
         if "array" in options:
             raise StarlingError("usage", "a sweep sets `array` itself", "limit its jobs with `at_once`")
-        script, trials = plan(command, parameters)
-        array = f"0-{len(trials) - 1}" + ("" if at_once is None else f"%{at_once}")
-        options = {"name": "sweep", **options, "array": array}
-        try:
-            job = self.run(with_names(script, trials), **options)
-        except StarlingError as error:
-            if error.code != "key_reused":
-                raise
-            # An earlier release of this package may have submitted the same sweep, without the names.
-            job = self.run(script, **options)
-        return Sweep(self._command, job.id, trials)
+        return submit_sweep(self._command, command, parameters, at_once, options)
 
-    def job(self, id: str) -> Job:
-        """Finds a job by its id, the start of its id, or its name.
+    def job(self, id: str | Job) -> Job:
+        """Finds a job by its id, the start of its id, or its name. A sweep, or any other array, is a `Sweep`.
 
         A name means your own job. If you have none of that name, it means a colleague's, with a `JobOwnerWarning`.
         """
         doubts: list[str] = []
-        job = Job(self._command, self._command.ask("job", "--", id, doubts=doubts)[0]["id"])
+        job = self._found(self._command.ask("job", "--", with_ids(id), doubts=doubts)[0])
         job._doubt = "".join(doubts)
         return job
+
+    def jobs(self, *, limit: int | None = None, **filters: Option) -> list[Job]:
+        """Lists jobs, newest first or by `sort`. The keywords are the flags of `starling jobs`, such as `mine=True`.
+
+        Each job has its state of that moment as `listed`. If a peer does not answer, there is a warning, or with
+        `complete=True` an `IncompleteResult`.
+        """
+        if "at" in filters:
+            raise StarlingError("usage", "at is not a keyword here", "`cluster` lists the jobs of one cluster")
+        # As a flag, `state` would name a peer's folder.
+        if "state" in filters:
+            filters["states"] = filters.pop("state")
+        for name in ("states", "name"):
+            if isinstance(values := filters.get(name), (list, tuple)):
+                filters[name] = ",".join(values)
+        entries: list[Document] = []
+        silent: set[str] = set()
+        while limit is None or len(entries) < limit:
+            size = TRIALS_MAX if filters.get("sort") else PAGE_JOBS
+            size = size if limit is None else min(size, limit - len(entries))
+            page, _ = self._command.ask("jobs", *flags(limit=size, **filters))
+            entries += page["jobs"]
+            silent.update(page["unanswered"])
+            filters["before"] = page.get("next")
+            if not filters["before"]:
+                break
+        if silent:
+            message = f"jobs may be missing, because these peers did not answer: {', '.join(sorted(silent))}"
+            if filters.get("complete"):
+                raise IncompleteResult("incomplete_result", message, "`starling cluster list` shows which are down")
+            warnings.warn(message, stacklevel=2)
+        jobs = [self._found(entry) for entry in entries]
+        for job, entry in zip(jobs, entries):
+            job.listed = _status(entry)
+        return jobs
+
+    def _found(self, document: Document) -> Job:
+        return (Sweep if document.get("array") else Job)(self._command, document["id"])

@@ -18,13 +18,22 @@ from dataclasses import dataclass, field
 from importlib import metadata
 from typing import IO, Any, Union
 
+
+class HasId:
+    """A job, which stands for its id in keywords, commands and job files."""
+
+    id: str
+
+
 Document = dict[str, Any]
 PathName = Union[str, os.PathLike[str]]
-Value = Union[PathName, int, float]
+Value = Union[PathName, int, float, HasId]
 Option = Union[Value, Sequence[Value], Mapping[str, Value], None]
 
 # The exit codes of docs/reference/cli.md.
 USAGE, PARTIAL = 2, 7
+# Under these keywords and keys, a job stands for its outputs.
+INPUT_KEYS = {"data", "dataset", "uri", "mount"}
 # A longer line is passed on in pieces.
 LINE_CHARACTERS_MAX = 1 << 20
 # What a command says about a colleague's job. The second group is set if the caller may have one of that name too.
@@ -80,10 +89,21 @@ def error_from(body: Document) -> StarlingError:
     return kind(body["code"], body["message"], body.get("hint", ""), body.get("details", ()))
 
 
+def with_ids(value: Any, key: str = "") -> Any:
+    """The value of a keyword or a key, with every job in it as the command line names it."""
+    if isinstance(value, HasId):
+        return f"job:{value.id}" if key in INPUT_KEYS else value.id
+    if isinstance(value, Mapping):
+        return {name: with_ids(item, key if key in ("mount", "env") else name) for name, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [with_ids(item, key) for item in value]
+    return value
+
+
 def flags(**options: Option) -> list[str]:
     """Spells keywords as flags. A list or a mapping repeats its flag."""
     words = []
-    for name, value in options.items():
+    for name, value in with_ids(options).items():
         flag = "--" + name.replace("_", "-")
         if value is True:
             words.append(flag)

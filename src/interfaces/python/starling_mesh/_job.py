@@ -11,6 +11,7 @@ from ._command import (
     PARTIAL,
     CommandLine,
     Document,
+    HasId,
     IncompleteResult,
     JobFailed,
     Option,
@@ -21,6 +22,7 @@ from ._command import (
     duration,
     error_from,
     flags,
+    with_ids,
 )
 
 # `starling job` gives a cluster two seconds to send its samples, which a busy one can miss.
@@ -38,6 +40,11 @@ class Status:
     document: Document = field(repr=False)
 
     @property
+    def name(self) -> str:
+        """The job's name."""
+        return str(self.document["name"])
+
+    @property
     def cause(self) -> str | None:
         """The stable code of why the job waits, is paused or has not succeeded. Older peers give none."""
         cause = self.document.get("cause")
@@ -50,7 +57,7 @@ def _status(job: Document) -> Status:
 
 def command_words(command: str | Sequence[Value]) -> list[str]:
     """A shell script, or a program with its arguments."""
-    return ["/bin/sh", "-c", command] if isinstance(command, str) else [str(word) for word in command]
+    return ["/bin/sh", "-c", command] if isinstance(command, str) else [str(with_ids(word)) for word in command]
 
 
 def submit(
@@ -64,11 +71,13 @@ def submit(
     return str(command.ask(verb, *flags(**options), "--", *words, stdin=stdin)[0]["id"])
 
 
-class Job:
+class Job(HasId):
     """A job or an array, as a `Client` returns it. The job outlives this object and this program."""
 
     # Why the name by which it was found may have meant another job.
     _doubt = ""
+    # Its state when `Client.jobs` listed it.
+    listed: Status | None = None
 
     def __init__(self, command: CommandLine, id: str) -> None:
         self._command, self.id = command, id
