@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::as_user::add_user;
 use super::harness::*;
@@ -19,7 +19,7 @@ fn a_changed_priority_counts_for_waiting_and_running_jobs_within_the_limits_of_a
     let refused = |out: Out, why: &str| assert!(out.code != 0 && out.err.contains(why), "{why}: {out:?}");
     let set = |id: &str, flags: &[&str]| cli(state, &[&["job", "set", id][..], flags].concat());
     refused(set(&first, &["--hold"]), "only a waiting job can be held");
-    refused(set(&first, &["--max-runtime", "2h"]), "no stored checkpoint to continue from");
+    refused(set(&first, &["--max-runtime", "30m"]), "cannot be shortened");
     refused(set(&second, &["--priority", "101"]), "priority");
 
     assert!(set(&second, &["--hold", "--max-runtime", "2h"]).ok().out.contains("a time limit of 2h"));
@@ -51,15 +51,17 @@ fn a_changed_priority_counts_for_waiting_and_running_jobs_within_the_limits_of_a
 }
 
 #[test]
-fn a_running_job_with_a_longer_time_limit_continues_from_its_checkpoint() {
+fn a_running_attempt_gets_a_longer_time_limit_within_its_tenants_gpu_hours() {
     let mesh = Mesh::start([Plan::new("alpha")]);
     let state = mesh.state("alpha");
-    let run = "test -e saves/step && exit 0; mkdir -p saves; echo 1 > saves/step; sleep 600";
-    let id = submit(state, &format!("{{checkpoint: ./saves, max_runtime: 12s, run: '{run}'}}"));
+    cli(state, &["tenant", "set", "default", "--gpu-hours", "10"]).ok();
+    let id = submit(state, "{resources: {gpus: 1}, max_runtime: 20s, run: sleep 22}");
     in_state(state, &id, &["running"]);
     let out = cli(state, &["job", "set", &id, "--max-runtime", "1h"]).ok();
-    assert!(out.err.contains("continues from its checkpoint"), "{out:?}");
-    assert_eq!(of_attempts(&succeeded(state, &id), "outcome"), [json!({ "kind": "timed_out" }), exited(0)]);
+    assert_eq!(out.err, "");
+    let shown = cli(state, &["job", "show", &id]).ok().out;
+    assert!(shown.contains("time limit  1h; this attempt has 59m"), "{shown}");
+    assert_eq!(of_attempts(&succeeded(state, &id), "outcome"), [exited(0)]);
 }
 
 #[test]

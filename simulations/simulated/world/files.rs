@@ -139,6 +139,10 @@ impl World {
             DataCommand::Erase(_) => return,
             DataCommand::EraseAllocation(key) => return self.erase_allocation(i, key),
             DataCommand::ExtendGrace { key, grace } => return self.extend_grace(i, key, grace),
+            // Simulated jobs end before their limits, so no guard needs to know.
+            DataCommand::RaiseLimit { key, limit, .. } => {
+                return self.input(i, Input::Data(DataEvent::LimitRaised(key, limit)));
+            }
             DataCommand::Rent(demand) => return self.rent(i, demand),
             DataCommand::Replaceable(key) => return self.give_up_on_silent(i, key),
             DataCommand::DiskUse(_) | DataCommand::SendAhead { .. } => return,

@@ -135,6 +135,8 @@ pub(crate) struct Executor {
 
     // Attempts.
     attempts: BTreeMap<AttemptKey, Attempt>,
+    /// The running attempts whose jobs have a longer time limit than they do.
+    owed_limits: BTreeMap<AttemptKey, attempts::time_limits::OwedLimit>,
     /// The jobs whose records are being read.
     reading: BTreeSet<JobId>,
     /// Whether the backend has said which attempts run. Until then, all of them seem to be starting.

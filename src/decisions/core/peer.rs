@@ -199,6 +199,9 @@ impl Peer {
             Input::Data(DataEvent::PoolTroubles(troubles)) => {
                 self.with(|parts, cx| parts.executor.on_pool_troubles(cx, troubles))
             }
+            Input::Data(DataEvent::LimitRaised(key, limit)) => {
+                self.with(|parts, cx| parts.executor.on_limit_raised(cx, key, limit))
+            }
             Input::Data(DataEvent::RunsInPlace(key)) => {
                 self.with(|parts, cx| parts.executor.on_in_place(cx, key))
             }

@@ -40,6 +40,16 @@ pub enum DataCommand {
         /// The whole period. `Span::FOREVER` means `never`.
         grace: starling_base::Span,
     },
+    /// For the backend: a running attempt gets a longer time limit. It is repeated until [`DataEvent::LimitRaised`]
+    /// answers.
+    RaiseLimit {
+        /// The attempt.
+        key: AttemptKey,
+        /// The whole limit, from the attempt's start.
+        limit: starling_base::Span,
+        /// The number of the attempt's ranks.
+        ranks: u32,
+    },
     /// For the backend: the wait for this unreachable attempt is over, and there is capacity for a replacement.
     Replaceable(AttemptKey),
     /// Tells a backend with pools which machines are needed.
@@ -182,6 +192,8 @@ pub enum DataEvent {
     PoolTroubles(std::collections::BTreeMap<String, crate::on_demand::PoolTrouble>),
     /// Nothing is left of a queued allocation.
     AllocationErased(AttemptKey),
+    /// All supervisors of a running attempt have taken this longer time limit.
+    LimitRaised(AttemptKey, starling_base::Span),
     /// An attempt of a script is about to start in the user's own folder.
     RunsInPlace(AttemptKey),
     /// An attempt is about to start with a writable volume that other clusters do not share.

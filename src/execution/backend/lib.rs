@@ -206,6 +206,13 @@ pub trait Backend: Send + Sync + 'static {
     /// while the attempt runs. A backend that ignores it stops the attempt earlier than it must, which is safe.
     async fn extend_grace(&self, _key: AttemptKey, _grace: starling_base::Span) {}
 
+    /// Gives a running attempt a longer time limit, and says whether the supervisors of all its ranks have it. The call is
+    /// repeated until they do.
+    #[doc(hidden)]
+    async fn raise_time_limit(&self, _key: AttemptKey, _limit: starling_base::Span, _ranks: u32) -> bool {
+        false
+    }
+
     /// Says that another attempt could replace this unreachable attempt. The call is repeated after each
     /// `BackendEvent::Unreachable` while that is true.
     #[doc(hidden)]

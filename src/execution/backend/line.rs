@@ -60,6 +60,10 @@ pub trait GuardListener: Send + Sync + 'static {
     fn extension(&self, _key: AttemptKey) -> Option<starling_base::Span> {
         None
     }
+    /// The raised time limit, for a guard that shares no folder with the peer. Blocks.
+    fn time_limit(&self, _key: AttemptKey) -> Option<starling_base::Span> {
+        None
+    }
     /// Whether the attempt's leading rank has exited with 0, for a guard that cannot see that itself. Blocks.
     fn has_leader_succeeded(&self, _key: AttemptKey) -> bool {
         false
@@ -205,6 +209,7 @@ async fn converse(
                                     };
                                     let full = FullAnswer {
                                         extended_grace: hears.extension(key),
+                                        time_limit: hears.time_limit(key),
                                         is_visited,
                                         has_leader_succeeded: hears.has_leader_succeeded(key),
                                         has_pods_on_one_node: what == What::Begin && answer.may == Some(true) && hears.has_pods_on_one_node(key),

@@ -245,6 +245,17 @@ impl Backend for KubernetesBackend {
         self.reconciler.replaceable(key);
     }
 
+    async fn raise_time_limit(&self, key: AttemptKey, limit: starling_base::Span, ranks: u32) -> bool {
+        let reconciler = self.reconciler.clone();
+        let raise = move || {
+            let is_taken =
+                starling_supervisor::attempts::time_limit::raise(&reconciler.dir(key), limit, ranks);
+            reconciler.out.wake(key);
+            is_taken
+        };
+        task::spawn_blocking(raise).await.unwrap_or(false)
+    }
+
     async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
         let reconciler = self.reconciler.clone();
         // A failure is ignored, because the peer repeats this call.

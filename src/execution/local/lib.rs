@@ -342,6 +342,16 @@ impl Backend for LocalBackend {
         let _ = task::spawn_blocking(move || extension::grant([reconciler.dir(key)], grace)).await;
     }
 
+    async fn raise_time_limit(&self, key: AttemptKey, limit: starling_base::Span, ranks: u32) -> bool {
+        let dir = self.reconciler.dir(key);
+        let raise = move || {
+            let is_taken = starling_supervisor::attempts::time_limit::raise(&dir, limit, ranks);
+            dir.wake();
+            is_taken
+        };
+        task::spawn_blocking(raise).await.unwrap_or(false)
+    }
+
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         let reconciler = self.reconciler.clone();
         let done = task::spawn_blocking(move || reconciler.renewed(contact, incarnation, sent_at)).await;

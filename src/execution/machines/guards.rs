@@ -187,6 +187,10 @@ impl GuardListener for AttemptReconciler {
         extension::read(&self.dir(key)).ok()?
     }
 
+    fn time_limit(&self, key: AttemptKey) -> Option<Span> {
+        starling_supervisor::attempts::time_limit::read(&self.dir(key))
+    }
+
     fn has_leader_succeeded(&self, key: AttemptKey) -> bool {
         lock(&self.state).attempts.get(&key).is_some_and(TrackedAttempt::has_leader_succeeded)
     }

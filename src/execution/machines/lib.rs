@@ -291,6 +291,17 @@ impl Backend for MachinesBackend {
         self.blocking(renew).await;
     }
 
+    async fn raise_time_limit(&self, key: AttemptKey, limit: Span, ranks: u32) -> bool {
+        let reconciler = self.reconciler.clone();
+        let raise = move || {
+            let is_taken =
+                starling_supervisor::attempts::time_limit::raise(&reconciler.dir(key), limit, ranks);
+            reconciler.out.wake(key);
+            is_taken
+        };
+        starling_os::task::spawn_blocking(raise).await.unwrap_or(false)
+    }
+
     async fn extend_grace(&self, key: AttemptKey, grace: Span) {
         self.blocking(move |reconciler| extension::grant([reconciler.dir(key)], grace)).await;
     }

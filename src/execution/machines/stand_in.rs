@@ -146,6 +146,7 @@ impl StandIn<'_> {
         let answer = FullAnswer {
             answer,
             extended_grace: Some(*extended),
+            time_limit: None,
             is_visited: false,
             has_leader_succeeded: attempt.has_leader_succeeded(),
             has_pods_on_one_node: false,

@@ -280,6 +280,7 @@ impl Files {
             | DataEvent::NativeQueue(_)
             | DataEvent::UsageAtStart(_)
             | DataEvent::PoolTroubles(_)
+            | DataEvent::LimitRaised(..)
             | DataEvent::RunsInPlace(_)
             | DataEvent::WritesVolume(_)
             | DataEvent::AllocationErased(_) => return,

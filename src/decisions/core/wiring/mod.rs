@@ -170,6 +170,7 @@ impl Peer {
         self.crowding.outgrowing = self.parts.files.outgrowing();
         self.with_executor(Executor::on_queue_timer);
         self.with(|parts, cx| parts.executor.extend_graces(cx, &parts.quota));
+        self.with_executor(Executor::raise_limits);
         self.with(|parts, cx| {
             parts.executor.give_up_pending(cx, |cx, spec| parts.coordinator.room_elsewhere(cx, spec))
         });

@@ -147,6 +147,8 @@ features! {
     GpuMemory = "gpu-memory", None;
     /// Arrays with the key `sweep`, and their trials.
     Sweeps = "sweeps", None;
+    /// Raises the time limit of a running attempt.
+    RaisedLimits = "raised-limits", None;
 }
 
 impl Feature {

@@ -1,15 +1,17 @@
 //! What `starling job set` does to a job that has not ended.
 //!
-//! An attempt keeps the time limit with which it started, because its cluster's backfill, its tenant's GPU-hours and a
-//! site's own scheduler have all planned with it. A longer limit lets the job continue from its checkpoint afterwards.
+//! A running attempt gets a longer time limit only from its cluster, whose reservations and quotas have planned with the
+//! earlier one, and the record notes when it has. An attempt that stops at the earlier limit is followed by another.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, Span};
+use starling_base::{Epoch, PeerName, Span, WallTime};
 
 use super::extension::RecordPart;
 use super::{ASKED_FOR_THAT, Refused};
+use crate::mesh::feature::Feature;
+use crate::report::MemberView;
 use crate::spec::sbatch;
 use crate::spec::start_after::StartAfter;
 use crate::{JobRecord, JobSpec, JobState};
@@ -25,6 +27,8 @@ pub struct Edit {
     pub held_by: Option<String>,
     /// The new earliest start.
     pub start_after: Option<StartAfter>,
+    /// The clusters that cannot raise the time limit of a running attempt.
+    pub fixed_limits: Vec<PeerName>,
 }
 
 /// What a record remembers of its edits.
@@ -38,8 +42,11 @@ pub struct Edits {
     submitted_start: Option<StartAfter>,
     /// How often the time limit has changed.
     pub time_limits: u32,
-    /// The attempt that runs under an earlier, shorter limit.
+    /// The attempt that was running when the limit was last raised.
     pub(crate) outlived: Option<Epoch>,
+    /// The limit that this attempt's supervisors enforce.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempt_limit: Option<Span>,
 }
 
 impl RecordPart for Edits {
@@ -82,6 +89,46 @@ pub fn unedited(record: &JobRecord) -> JobSpec {
     )
 }
 
+/// Whether a cluster can raise the time limit of a running attempt. Slurm lets only its operators do that.
+pub fn raises_running_limits(member: &MemberView) -> bool {
+    let capacity = member.report.as_ref().and_then(|report| report.capacity.as_ref());
+    member.supports(Feature::RaisedLimits).is_yes() && capacity.is_some_and(|own| own.backend != "slurm")
+}
+
+/// The time limit of the job's latest attempt. None if it has none, or if an older peer has dropped the figure.
+fn attempt_limit(record: &JobRecord) -> Option<Span> {
+    let edits: Edits = record.part();
+    if edits.outlived == Some(record.epoch) { edits.attempt_limit } else { record.runtime_left() }
+}
+
+/// The time limit that the job's latest attempt should have, if it still has a shorter one.
+pub fn owed_limit(record: &JobRecord) -> Option<Span> {
+    record.runtime_left().filter(|limit| attempt_limit(record) < Some(*limit))
+}
+
+/// When the running attempt reaches its time limit. A pause puts that off.
+pub fn deadline(record: &JobRecord) -> Option<WallTime> {
+    let attempt = record.attempts.last().filter(|attempt| attempt.outcome.is_none())?;
+    Some(WallTime(attempt.started_at?.0.saturating_add(attempt_limit(record)?.as_millis())))
+}
+
+/// Notes that the supervisors of the running attempt have taken a longer limit.
+pub(crate) fn note_raised(record: &mut JobRecord, epoch: Epoch, limit: Span) -> Result<(), Refused> {
+    let mut edits: Edits = record.part();
+    if record.placement.is_none() || record.epoch != epoch || edits.outlived != Some(epoch) {
+        return Err(Refused::Stale(record.epoch));
+    }
+    edits.attempt_limit = edits.attempt_limit.max(Some(limit));
+    record.set_part(&edits);
+    Ok(())
+}
+
+/// The attempt whose limit was raised while it ran, and the limit that it has.
+pub(crate) fn raised(record: &JobRecord) -> Option<(Epoch, Span)> {
+    let edits: Edits = record.part();
+    edits.outlived.zip(edits.attempt_limit)
+}
+
 fn start_of(spec: &JobSpec) -> StartAfter {
     spec.options().start_after.unwrap_or(StartAfter::NOW)
 }
@@ -115,6 +162,7 @@ fn obstacle(record: &JobRecord, edit: &Edit) -> Option<&'static str> {
     let limit = edit.max_runtime.filter(|limit| spec.max_runtime != Some(*limit))?;
     // In a job file's `run`, a script's `--time` holds beside `max_runtime`.
     let is_embedded = sbatch::batch_script(&spec.run).is_some() && sbatch::Script::of(&spec.run).is_none();
+    let is_fixed = record.placement.as_ref().is_some_and(|at| edit.fixed_limits.contains(&at.cluster));
     if is_embedded && unedited(record).max_runtime.is_some() {
         Some("its script's #SBATCH lines decide its time limit, so change the script and submit it again")
     } else if record.placement.is_none() {
@@ -123,8 +171,10 @@ fn obstacle(record: &JobRecord, edit: &Edit) -> Option<&'static str> {
         Some("it is starting under its present time limit; try again once it runs")
     } else if spec.max_runtime.is_none_or(|old| limit < old) {
         Some("the time limit of a running job cannot be shortened; `starling cancel` stops it")
-    } else if !spec.outlasts_site_limits() {
-        Some("a running attempt keeps its time limit, and the job has no stored checkpoint to continue from")
+    } else if is_fixed && !spec.outlasts_site_limits() {
+        Some(
+            "its cluster cannot raise a running attempt's time limit, and the job has no stored checkpoint to continue from",
+        )
     } else {
         None
     }
@@ -148,7 +198,10 @@ pub(crate) fn apply(record: &mut JobRecord, edit: &Edit) -> Result<(), Refused> 
     }
     if new.max_runtime != old.max_runtime {
         edits.time_limits = edits.time_limits.saturating_add(1);
-        edits.outlived = record.placement.as_ref().map(|_| record.epoch);
+        if record.placement.is_some() {
+            edits.outlived = Some(record.epoch);
+            edits.attempt_limit = attempt_limit(record);
+        }
     }
     record.set_part(&edits);
     record.spec = Arc::new(new);

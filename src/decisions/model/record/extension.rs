@@ -46,6 +46,9 @@ pub enum Amendment {
     /// A user changes the job's settings.
     #[doc(hidden)]
     Edit(crate::record::edit::Edit),
+    /// The supervisors of this running attempt have taken a longer time limit.
+    #[doc(hidden)]
+    LimitRaised(Epoch, Span),
     /// This [occasion](crate::record::notification::due) for a message to the submitter has been dealt with.
     #[doc(hidden)]
     Notified(String),
@@ -151,6 +154,7 @@ impl JobRecord {
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::Retain(wanted) => next.retain_as(*wanted)?,
             Amendment::Edit(edit) => super::edit::apply(&mut next, edit)?,
+            Amendment::LimitRaised(epoch, limit) => super::edit::note_raised(&mut next, *epoch, *limit)?,
             Amendment::Notified(occasion) => {
                 // A late note of a hold must not make the end due again.
                 notification::due(self).filter(|due| due == occasion).ok_or(Refused::Stale(self.epoch))?;
@@ -191,6 +195,9 @@ impl JobRecord {
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::Retain(wanted) => self.retention() == *wanted,
             Amendment::Edit(edit) => edit.is_in(self),
+            Amendment::LimitRaised(epoch, limit) => {
+                super::edit::raised(self).is_some_and(|raised| raised.0 == *epoch && raised.1 >= *limit)
+            }
             Amendment::Notified(occasion) => self.part::<Notified>().0 == *occasion,
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
             Amendment::ExtendGrace { epoch, grace } => {

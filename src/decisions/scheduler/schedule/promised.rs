@@ -12,7 +12,7 @@ mod planning;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Instant, JobId};
+use starling_base::{Instant, JobId, Span};
 use starling_model::report::NodeCapacity;
 
 use super::nodes::{Choice, Fit, fit};
@@ -157,6 +157,16 @@ impl<K: Copy + Ord> Scheduler<K> {
             p.tenant != request.tenant && p.until > now && !ends && !goes
         };
         self.mask_where(hits)
+    }
+
+    /// Whether an attempt may have this time limit. It may not if it would then hold another tenant's promised GPUs, and
+    /// cannot be preempted.
+    #[doc(hidden)]
+    pub fn may_run_for(&self, key: &K, limit: Span, now: Instant) -> bool {
+        let Some(attempt) = self.running.get(key) else { return false };
+        let end = attempt.started + limit + SLACK;
+        let met = self.mask_where(|p| p.tenant != attempt.request.tenant && p.until > now && p.from < end);
+        self.is_preemptible(&attempt.request) || !self.pinned_by(met, attempt)
     }
 
     fn mask_where(&self, hits: impl Fn(&Promise) -> bool) -> u64 {

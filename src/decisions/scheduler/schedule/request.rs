@@ -193,6 +193,16 @@ impl<K: Copy + Ord> Scheduler<K> {
         }
     }
 
+    /// Gives an attempt that holds capacity another time limit.
+    #[doc(hidden)]
+    pub fn run_for(&mut self, key: &K, limit: Span) {
+        if let Some(r) = self.running.get_mut(key) {
+            r.request.max_runtime = Some(limit);
+            r.ends = Some(r.started + limit);
+            self.changes += 1;
+        }
+    }
+
     /// Changes the priority of an attempt that holds capacity.
     pub fn reprioritise(&mut self, key: &K, priority: u8, preemptible: bool) {
         if let Some(r) = self.running.get_mut(key) {

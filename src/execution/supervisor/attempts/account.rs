@@ -38,6 +38,9 @@ pub struct Account {
     pub follows_group: bool,
     /// The peer's own entry: a rank that may not have lasted until the leader's exit.
     pub doubted: Option<u32>,
+    /// The longer time limit that the guard has taken from its peer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_limit: Option<Span>,
 }
 
 /// When a guard began to stop its ranks, without having heard of the leader's success.

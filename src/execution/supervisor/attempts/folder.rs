@@ -37,6 +37,8 @@ pub(crate) const HEARTBEAT_FILE: &str = "alive";
 pub(crate) const UNPAUSABLE_FILE: &str = "unpausable";
 /// The file that holds an extended grace period.
 pub(crate) const EXTENSION_FILE: &str = "grace";
+/// The file with a time limit that was raised while the attempt ran.
+pub(crate) const TIME_LIMIT_FILE: &str = "time-limit";
 /// The file that a guard on another machine writes before each reading of [`EXTENSION_FILE`].
 pub(crate) const EXTENSION_USED_FILE: &str = "grace-used";
 
@@ -355,6 +357,7 @@ impl AttemptDir {
             UNPAUSABLE_FILE,
             EXTENSION_FILE,
             EXTENSION_USED_FILE,
+            TIME_LIMIT_FILE,
         ] {
             // Another user may have put a folder under one of these names.
             remove(&self.file(name))

@@ -15,3 +15,4 @@ pub(crate) mod rank_logs;
 pub mod sampling;
 pub mod status;
 pub mod synced;
+pub mod time_limit;

@@ -132,6 +132,7 @@ impl Guard {
         }
         self.check_disk(now);
         self.check_leader(now);
+        self.follow_time_limit();
         self.check_site_stops(now);
         self.give_up_late_start(now);
         if self.warn_at().is_some_and(|at| now >= at) {

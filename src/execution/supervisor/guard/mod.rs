@@ -155,6 +155,8 @@ struct Guard {
     /// The stop that is under way.
     stopping: Option<Stopping>,
     notice: Notice,
+    /// The time limit, if the peer has raised it since the start.
+    raised_limit: Option<Span>,
     leader: stops::leader::Leader,
     /// Whether the scheduler has yet to send the early warning that the guard has already given by its own clock.
     expects_duplicate_warning: bool,
@@ -228,6 +230,7 @@ impl Guard {
             heartbeat: None,
             stopping: None,
             notice: Notice::default(),
+            raised_limit: None,
             open_files: Default::default(),
             monitor: None,
             expects_duplicate_warning: false,

@@ -122,6 +122,9 @@ pub struct FullAnswer {
     /// The attempt's extended grace period, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extended_grace: Option<Span>,
+    /// The attempt's time limit, if it was raised while the attempt ran.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_limit: Option<Span>,
     /// Whether a user wants a session, such as a shell, inside this guard's rank.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_visited: bool,

@@ -125,7 +125,7 @@ pub enum JobVerb {
         #[arg(long)]
         priority: Option<String>,
         /// The time limit, such as 12h. A job that waits in Slurm loses its place there if it gets a longer one. A running job
-        /// stops at its old limit, then continues from its checkpoint
+        /// can only get a longer one; on Slurm it stops at its old limit, then continues from its checkpoint
         #[arg(long, value_name = "TIME", visible_alias = "time")]
         max_runtime: Option<String>,
         /// The earliest start of a waiting job, as for `run`, or now

@@ -289,6 +289,7 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
         let arrays = options.after_each.iter().map(|array| array.id().short());
         rows.extend(arrays.map(|id| ("after", format!("array {id}, index by index"))));
     }
+    rows.extend(job.time_limit_words(now, brief).map(|limit| ("time limit", limit)));
     let start = job.start_after_ms.map(starling_base::WallTime);
     rows.extend(start.map(|at| ("start after", starling_model::timestamp::to_rfc3339(at))));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));

@@ -332,6 +332,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
                 @if !job.gpu.is_empty() { " (" (job.gpu.join(" or ")) ")" }
             }
             dt { "Submitted" } dd { (time(job.submitted_at_ms)) }
+            @if let Some(limit) = job.time_limit_words(wall_now().0, html::brief) { dt { "Time limit" } dd { (limit) } }
             @if let Some(at) = job.finished_at_ms { dt { "Finished" } dd { (time(at)) } }
             @if let Some(expiry) = job.expires_at_ms.map(clock).or_else(|| job.expiry_words().map(|words| html! { (words) })) { dt { "Expires" } dd { (expiry) } }
             @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (html::user(&cancel.by, 200)) } }

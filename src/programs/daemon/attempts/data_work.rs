@@ -281,6 +281,11 @@ impl DataWork {
             DataCommand::ExtendGrace { key, grace } => {
                 self.spawn(async move { this.backend.extend_grace(key, grace).await })
             }
+            DataCommand::RaiseLimit { key, limit, ranks } => self.spawn(async move {
+                if this.backend.raise_time_limit(key, limit, ranks).await {
+                    this.core.input(Input::Data(DataEvent::LimitRaised(key, limit))).await;
+                }
+            }),
             DataCommand::Erase(key) => self.files.erase(key),
             DataCommand::CheckpointProgress { key, listed, durable, fenced, problem, sole_holder } => {
                 self.files.checkpoints().answer(key, listed, durable, fenced, problem, sole_holder);

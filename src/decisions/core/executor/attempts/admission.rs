@@ -104,6 +104,7 @@ impl Executor {
             self.save(cx, key);
             self.queue_changed(cx, gates);
         }
+        self.follow_time_limit(cx, gates, key, record);
         let is_undisturbed =
             |attempt: &&mut Attempt| matches!(attempt.phase, Phase::Starting | Phase::Running);
         if record.halted()

@@ -16,4 +16,5 @@ pub(super) mod silent_nodes;
 pub(super) mod spans;
 pub(super) mod stopping;
 pub(super) mod survivors;
+pub(super) mod time_limits;
 pub(super) mod usage;

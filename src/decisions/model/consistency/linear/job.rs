@@ -395,6 +395,9 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
             .iter()
             .filter(|attempt| old.takes_survivor(attempt.epoch))
             .any(|attempt| old.amend(&Amendment::Survivor(Box::new(attempt.clone()))).as_ref() == Ok(new))
+        || crate::record::edit::raised(new).is_some_and(|(epoch, limit)| {
+            old.amend(&Amendment::LimitRaised(epoch, limit)).as_ref() == Ok(new)
+        })
         || grace::extension(&new.spec).is_some_and(|grace| {
             old.amend(&Amendment::ExtendGrace { epoch: new.epoch, grace }).as_ref() == Ok(new)
         })

@@ -11,7 +11,7 @@ use super::restarts::STABLE_AFTER;
 use super::stop_cause::StopCause;
 use crate::files::{CheckpointId, Role, StoredTree};
 use crate::record::attempts::disturbance::Disturbance;
-use crate::record::edit::Edits;
+use crate::record::edit::{Edits, owed_limit};
 use crate::record::extension::RecordPart;
 use crate::record::files::assessment::Assessments;
 use crate::spec::reserved;
@@ -72,9 +72,11 @@ impl JobRecord {
         Some(limit - self.part::<Continuation>().spent.unwrap_or(Span::ZERO).min(limit))
     }
 
-    /// Whether the job's time limit was raised while this attempt ran.
-    fn has_more_time_than(&self, attempt: &AttemptSummary) -> bool {
+    /// Whether this attempt has ended under a shorter time limit than the job has now.
+    pub(crate) fn has_more_time_than(&self, attempt: &AttemptSummary) -> bool {
+        // The supervisors may have taken the new limit without the record learning of it.
         self.part::<Edits>().outlived == Some(attempt.epoch)
+            && owed_limit(self).is_some_and(|limit| run_time(attempt) < Some(limit))
     }
 
     /// The checkpoint that the placed attempt starts from or, if there is none, the next one.
@@ -181,7 +183,9 @@ impl JobRecord {
             let at = attempt.ended_at.unwrap_or(WallTime(0));
             let cut_short = match outcome {
                 Outcome::Stopped(limit) => Some(limit.as_str()),
-                Outcome::TimedOut if self.has_more_time_than(attempt) => Some("earlier time limit"),
+                Outcome::TimedOut if progress && self.has_more_time_than(attempt) => {
+                    Some("earlier time limit")
+                }
                 _ => None,
             };
             if let Some(limit) = cut_short {
@@ -212,7 +216,7 @@ impl JobRecord {
                     self.clear_suspect(&mut state);
                 }
                 self.settle(outcome.clone(), cluster.as_str(), at);
-                if *outcome == Outcome::TimedOut {
+                if *outcome == Outcome::TimedOut && self.state.is_final() {
                     self.reason.push_str(NO_PROGRESS);
                 }
                 if let Some(note) = &attempt.note {

@@ -334,6 +334,40 @@ fn edits_and_sent_messages_are_stored_in_these_forms() {
 }
 
 #[test]
+fn a_job_never_fails_for_a_time_limit_that_it_no_longer_has() {
+    use crate::record::edit::{Edit, deadline, owed_limit};
+
+    let epoch = Epoch(1);
+    let at = WallTime(0);
+    let hour = Span::secs(3_600);
+    let (contact, contact_homes) = Default::default();
+    let placement = Placement { cluster: home().peer, contact, incarnation: 1, series: 1, contact_homes, at };
+    let placed = submit(1, spec("max_runtime: 1m")).apply(&Change::Place { placement, epoch }).unwrap();
+    let running = placed.apply(&Change::Started { epoch, at, nodes: None }).unwrap();
+    let edit = Edit { max_runtime: Some(hour), ..Edit::default() };
+    let at_slurm = Edit { fixed_limits: vec![home().peer], ..edit.clone() };
+    assert!(running.amend(&Amendment::Edit(at_slurm)).is_err(), "it has no checkpoint to continue from");
+
+    let edited = running.amend(&Amendment::Edit(edit)).unwrap();
+    assert_eq!((owed_limit(&edited), deadline(&edited)), (Some(hour), Some(WallTime(60_000))));
+    let raised = edited.amend(&Amendment::LimitRaised(epoch, hour)).unwrap();
+    assert_eq!((owed_limit(&raised), deadline(&raised)), (None, Some(WallTime(3_600_000))));
+    assert_eq!(raised.ext["edits"]["attempt_limit"], 3_600_000_000u64);
+    for (record, ended_at, state) in [
+        (&edited, 60_000, JobState::Pending),
+        // Its supervisor took the limit, and the peer then went away.
+        (&edited, 3_600_000, JobState::Failed),
+        // It ended on its early warning.
+        (&raised, 3_500_000, JobState::Failed),
+    ] {
+        let (outcome, started_at, at) = (Outcome::TimedOut, Some(at), WallTime(ended_at));
+        let ended =
+            record.apply(&Change::Close { epoch, outcome, started_at, at, note: None, nodes: None }).unwrap();
+        assert_eq!((ended.state, deadline(&ended)), (state, None), "{}", ended.reason);
+    }
+}
+
+#[test]
 fn a_snapshot_tells_the_record_of_a_pause_that_no_other_peer_has_noticed() {
     let epoch = Epoch(1);
     let at = WallTime(9);

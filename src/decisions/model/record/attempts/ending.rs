@@ -76,6 +76,12 @@ impl JobRecord {
         }
     }
 
+    /// Whether the job may run again because its time limit was raised during its last attempt.
+    fn outlasts_last_attempt(&self) -> bool {
+        self.attempts.last().is_some_and(|attempt| self.has_more_time_than(attempt))
+            && !self.has_had_its_only_run()
+    }
+
     /// Decides from an attempt's outcome whether the job ends, is held, or runs again.
     pub(crate) fn settle(&mut self, outcome: Outcome, cluster: &str, at: WallTime) {
         let lost_contact = matches!(outcome, Outcome::Lost);
@@ -92,6 +98,12 @@ impl JobRecord {
         match outcome {
             Outcome::Exited(0) => self.finish(JobState::Succeeded, format!("exited with 0 at {cluster}"), at),
             Outcome::Cancelled => self.finish(JobState::Cancelled, format!("stopped at {cluster}"), at),
+            Outcome::TimedOut if self.outlasts_last_attempt() => {
+                self.reason = format!(
+                    "reached the earlier time limit at {cluster}; runs again from {}",
+                    self.restart_point()
+                );
+            }
             Outcome::TimedOut => {
                 let limit =
                     if self.spec.max_runtime.is_some() { "max_runtime" } else { "the cluster's time limit" };

@@ -196,6 +196,9 @@ impl GuardListener for AttemptReconciler {
     fn extension(&self, key: AttemptKey) -> Option<starling_base::Span> {
         self.offer_extension(key)
     }
+    fn time_limit(&self, key: AttemptKey) -> Option<starling_base::Span> {
+        starling_supervisor::attempts::time_limit::read(&self.dir(key))
+    }
     fn has_leader_succeeded(&self, key: AttemptKey) -> bool {
         lock(&self.attempts).get(&key).is_some_and(TrackedAttempt::has_leader_succeeded)
     }

@@ -11,7 +11,8 @@ impl Guard {
             return;
         }
         let (paused, resumed) = self.lease_pause.count();
-        let account = Account { paused, resumed, ..self.leader.account.clone() };
+        let account =
+            Account { paused, resumed, time_limit: self.raised_limit, ..self.leader.account.clone() };
         if account == self.account.clone().unwrap_or_default() {
             return;
         }

@@ -47,6 +47,8 @@ pub struct Asker {
     trouble: String,
     /// The extended grace period in the last answer, and when that was asked for.
     pub(in crate::guard) extension: Option<(Span, Instant)>,
+    /// The longest time limit that an answer has brought.
+    pub(in crate::guard) time_limit: Option<Span>,
     /// Whether the peer has asked for tunnels into the rank.
     pub(in crate::guard) is_visited: bool,
     pub(in crate::guard) has_leader_succeeded: bool,
@@ -77,6 +79,7 @@ impl Asker {
             has_pods_on_one_node: false,
             pause_obstacle: None,
             account: None,
+            time_limit: None,
         }
     }
 
@@ -247,6 +250,7 @@ impl Asker {
             if let Some(FullAnswer {
                 answer,
                 extended_grace,
+                time_limit,
                 is_visited,
                 has_leader_succeeded,
                 has_pods_on_one_node,
@@ -254,6 +258,7 @@ impl Asker {
                 && answer.nonce == question.nonce
             {
                 self.extension = extended_grace.map(|grace| (grace, asked_at));
+                self.time_limit = self.time_limit.max(time_limit);
                 self.is_visited |= is_visited;
                 self.has_leader_succeeded |= has_leader_succeeded;
                 self.has_pods_on_one_node |= has_pods_on_one_node;

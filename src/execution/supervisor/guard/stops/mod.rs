@@ -5,3 +5,4 @@ pub(super) mod leader;
 pub mod notice;
 pub(super) mod site_stops;
 pub(super) mod steps;
+mod time_limit;

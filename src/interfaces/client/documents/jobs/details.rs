@@ -62,6 +62,12 @@ pub struct JobDetails {
     /// The values that a trial of a sweep has, as they were spelled, by name.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub parameters: std::collections::BTreeMap<String, String>,
+    /// The job's time limit, in milliseconds, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_limit_ms: Option<u64>,
+    /// When the running attempt reaches its time limit, in milliseconds since 1970. A pause puts that off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline_at_ms: Option<u64>,
     /// The names of the secrets that it uses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
@@ -157,6 +163,8 @@ impl JobDetails {
             job,
             cause,
             start_after_ms: record.start_time().map(|at| at.0),
+            time_limit_ms: record.spec.max_runtime.map(starling_base::Span::as_millis),
+            deadline_at_ms: starling_model::record::edit::deadline(record).map(|at| at.0),
             attempt_causes,
             parameters: starling_model::spec::sweep::parameters(&record.spec),
             secrets,
@@ -206,6 +214,17 @@ impl JobDetails {
             (None, Some(true)) => Some("never, because it is kept".into()),
             _ => None,
         }
+    }
+
+    /// The time limit and what the running attempt has left, for people. `brief` writes a number of milliseconds.
+    #[doc(hidden)]
+    pub fn time_limit_words(&self, now_ms: u64, brief: fn(u64) -> String) -> Option<String> {
+        let limit = starling_model::input::words::span_text(starling_base::Span::millis(self.time_limit_ms?));
+        Some(match self.deadline_at_ms {
+            None => limit,
+            Some(at) if at > now_ms => format!("{limit}; this attempt has {} left", brief(at - now_ms)),
+            Some(_) => format!("{limit}; this attempt's time is up, unless it was paused"),
+        })
     }
 
     /// The folders that are kept and restored in place. A job in a list does not name them.

@@ -1,6 +1,7 @@
 //! `PATCH /v1/jobs/{id}`, which changes a job's priority, time limit or start time, or holds it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -10,7 +11,7 @@ use serde_json::json;
 use starling_client::documents::{EditRequest, EditedJob, wall_now};
 use starling_model::mesh::feature::Feature;
 use starling_model::record::Birth;
-use starling_model::record::edit::Edit;
+use starling_model::record::edit::{Edit, owed_limit, raises_running_limits};
 use starling_model::record::extension::Amendment;
 use starling_model::spec::sbatch;
 use starling_model::spec::start_after::StartAfter;
@@ -24,6 +25,8 @@ use crate::api::{Api, ApiError, ApiResult};
 
 /// How many jobs of an array are changed at once.
 const PARTS_AT_ONCE: usize = 32;
+/// How long a request waits for a running attempt to get its longer time limit.
+const RAISED_WITHIN: Duration = Duration::from_secs(8);
 
 /// `PATCH /v1/jobs/{id}`
 pub async fn edit(
@@ -67,10 +70,8 @@ pub async fn edit(
     Box::pin(check(&api, &record.spec, &edit)).await?;
     let changed = api.amend(record.birth.clone(), Amendment::Edit(edit.clone())).await?;
     let mut warnings = Box::pin(edit_parts(&api, &changed, &edit)).await;
-    if changed.placement.is_some() && changed.spec.max_runtime != record.spec.max_runtime {
-        warnings.push(
-            "the running attempt stops at its earlier time limit, and the job then continues from its checkpoint".into(),
-        );
+    if edit.max_runtime.is_some() {
+        warnings.extend(Box::pin(await_raised_limit(&api, &changed, &edit)).await);
     }
     let before = record.spec.priority;
     let spec = &changed.spec;
@@ -86,6 +87,33 @@ pub async fn edit(
         ));
     }
     Ok(Json(EditedJob::new(&changed, warnings)))
+}
+
+/// Waits for the running attempt to get the job's time limit. Returns a warning if it has not.
+async fn await_raised_limit(api: &Api, record: &JobRecord, edit: &Edit) -> Option<String> {
+    let cluster = &record.placement.as_ref()?.cluster;
+    owed_limit(record)?;
+    let then = if record.spec.outlasts_site_limits() {
+        "continues from its checkpoint"
+    } else {
+        "runs again from the beginning"
+    };
+    if edit.fixed_limits.contains(cluster) {
+        return Some(format!("the running attempt stops at its earlier time limit, and the job then {then}"));
+    }
+    let has_ended = |now: &JobRecord| now.placement.is_none() || now.epoch != record.epoch;
+    let is_settled = |now: &JobRecord| has_ended(now) || owed_limit(now).is_none();
+    // The job has been changed, so a failed read is no error.
+    if let Ok(Some(now)) = super::resume::read_when(api, record.id(), RAISED_WITHIN, is_settled).await {
+        return has_ended(&now)
+            .then(|| "the running attempt has ended before it got the new time limit".into());
+    }
+    Some(format!(
+        "the running attempt does not have the new time limit yet. It gets none while {cluster} is unreachable, the \
+         tenant's GPU-hours or another tenant's reservation leave no room, or its supervisor is too old. If it stops \
+         at the earlier limit, the job {then}; `starling job show {}` gives the time left",
+        record.id().short()
+    ))
 }
 
 /// Reads the values as a job file's, so that they have the same forms and bounds.
@@ -110,7 +138,15 @@ fn read(api: &Api, request: &EditRequest, caller: String) -> ApiResult<Edit> {
     let priority = request.priority.as_ref().map(|_| spec.priority);
     let from_now = spec.options().start_after.map(|start| StartAfter::at(start.time(wall_now())));
     let start_after = request.start_after.as_ref().map(|_| from_now.unwrap_or(StartAfter::NOW));
-    Ok(Edit { priority, max_runtime: spec.max_runtime, held_by: request.hold.then_some(caller), start_after })
+    let view = api.handle.view();
+    let fixed = view.members.values().filter(|member| !raises_running_limits(member));
+    Ok(Edit {
+        priority,
+        max_runtime: spec.max_runtime,
+        held_by: request.hold.then_some(caller),
+        start_after,
+        fixed_limits: fixed.map(|member| member.peer.clone()).collect(),
+    })
 }
 
 /// Makes the checks of a submit that the edit bears on.

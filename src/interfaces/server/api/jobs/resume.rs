@@ -284,7 +284,7 @@ fn is_storing(api: &Api, job: &JobRecord) -> bool {
 }
 
 /// The job's record once it is `ready`, or none if that takes too long.
-async fn read_when(
+pub(super) async fn read_when(
     api: &Api,
     id: JobId,
     within: Duration,
