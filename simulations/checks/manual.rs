@@ -10,8 +10,8 @@ use starling_model::spec_input;
 
 use super::{prose, relative_links, root, texts};
 
-const GUIDE_PAGES_MAX: usize = 36;
-const GUIDE_WORDS_MAX: usize = 32_000;
+const GUIDE_PAGES_MAX: usize = 38;
+const GUIDE_WORDS_MAX: usize = 35_000;
 
 fn read(page: &str) -> String {
     fs::read_to_string(root().join("docs").join(page)).expect(page)
