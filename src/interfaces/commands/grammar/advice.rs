@@ -5,14 +5,19 @@ use std::ffi::OsString;
 use clap::Error;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use super::goals::Goal;
 use super::habits::{COMMANDS, FLAGS, VERBS, find};
 use super::nouns::NOUNS;
 use crate::output::shell_word;
 
 pub fn improve(mut error: Error, line: &[OsString]) -> Error {
     let tip = match error.kind() {
-        ErrorKind::InvalidSubcommand => habit(&error, line),
-        ErrorKind::UnknownArgument => with_separator(&error, line).or_else(|| foreign_argument(&error, line)),
+        ErrorKind::InvalidSubcommand => {
+            recipe(&error, ContextKind::InvalidSubcommand, line).or_else(|| habit(&error, line))
+        }
+        ErrorKind::UnknownArgument => with_separator(&error, line)
+            .or_else(|| recipe(&error, ContextKind::InvalidArg, line))
+            .or_else(|| foreign_argument(&error, line)),
         _ => None,
     };
     if let Some(tip) = tip {
@@ -31,6 +36,12 @@ fn command_before(typed: &str, line: &[OsString]) -> Option<String> {
     let tree = super::tree();
     let mut before = line.iter().skip(1).take_while(|word| **word != *typed);
     before.find_map(|word| Some(tree.find_subcommand(word)?.get_name().to_owned()))
+}
+
+/// The recipe for the goal at which an unknown word aims.
+fn recipe(error: &Error, unknown: ContextKind, line: &[OsString]) -> Option<String> {
+    let typed = error.get(unknown)?.to_string();
+    Goal::guessed(&command_before(&typed, line).unwrap_or_default(), &typed).map(Goal::tip)
 }
 
 fn habit(error: &Error, line: &[OsString]) -> Option<String> {

@@ -7,6 +7,7 @@
 mod advice;
 pub mod command;
 pub(crate) mod completion;
+mod goals;
 mod habits;
 pub(crate) mod help;
 pub(crate) mod invocation;
