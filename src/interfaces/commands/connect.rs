@@ -52,12 +52,25 @@ pub fn targets(list: &str) -> Result<Vec<Target>, Failure> {
     }
     let mut targets = Vec::new();
     for text in list.split(',') {
+        // A name server must not see the secret, and neither must the error.
+        if is_token(text) {
+            return Err(Failure::usage(
+                "a token stands in place of a peer's address",
+                "give it with --token",
+            ));
+        }
         let (target, _) = target_and_key(text)?;
         if !targets.contains(&target) {
             targets.push(target);
         }
     }
     Ok(targets)
+}
+
+/// Whether a word is a user's token or an invitation, and not an address.
+pub fn is_token(word: &str) -> bool {
+    let secret = word.trim().strip_prefix(starling_model::users::TOKEN_PREFIX);
+    secret.is_some_and(|secret| secret.len() >= 32 && !secret.contains([':', '.']))
 }
 
 /// Whether a state folder is named, or a peer of this user listens in the default one.

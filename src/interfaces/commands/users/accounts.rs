@@ -11,7 +11,7 @@ use starling_model::users::Role;
 use starling_os::say;
 
 use crate::connect::contexts::{self, Context, Contexts};
-use crate::output::{Table, brief, count, plain};
+use crate::output::{Table, brief, count, plain, shell_word};
 use crate::{CommandContext, CommandResult, Failure, Reply};
 
 /// `starling user`.
@@ -19,7 +19,7 @@ use crate::{CommandContext, CommandResult, Failure, Reply};
 pub enum UserCommand {
     /// Add a user
     Add(UserArgs),
-    /// Add a user if need be, and print an invitation for `starling login --token -` that is valid for 30 days
+    /// Add a user if need be, and print the command with which they log in for 30 days; in a pipe, print only the invitation for `starling login --token -`
     Invite(UserArgs),
     /// Change a user's role, tenants or priority ceiling
     Set(UserArgs),
@@ -220,6 +220,9 @@ async fn add(ctx: &CommandContext, args: &UserArgs) -> Result<AddedUserDocument,
     Ok(added)
 }
 
+/// An invitation names this many peers. A client learns of the others when it logs in.
+const INVITATION_PEERS_MAX: usize = 3;
+
 /// An invitation is a token together with the fingerprint of the root that its user should trust.
 async fn invite(ctx: &CommandContext, args: &UserArgs) -> CommandResult {
     let trust: TrustDocument = ctx.client.get("/v1/trust").await?;
@@ -237,6 +240,31 @@ async fn invite(ctx: &CommandContext, args: &UserArgs) -> CommandResult {
     let invitation = plain(&format!("{}#{}", issued.token, trust.fingerprint));
     let mut document = json!(issued);
     document["invitation"] = invitation.as_str().into();
+    // The token has been issued, so it is printed even if the addresses cannot be had.
+    let endpoints = ctx.client.get::<EndpointList>("/v1/endpoints").await.map(|list| list.endpoints);
+    let endpoints = endpoints.unwrap_or_default();
+    let urls: Vec<String> =
+        endpoints.iter().take(INVITATION_PEERS_MAX).map(|at| shell_word(&plain(&at.url))).collect();
+    let login =
+        format!("starling login {} --token", if urls.is_empty() { "PEER".into() } else { urls.join(" ") });
+    let command = format!("{login} {}", shell_word(&invitation));
+    document["command"] = command.as_str().into();
+    let name = plain(&args.name);
+    if urls.is_empty() {
+        say!(
+            "starling: warning: no peer is known to serve the API to other machines; `starling up --api-tls ADDR` does"
+        );
+    }
+    if crate::output::on_terminal() {
+        return Ok(Reply::new(
+            &document,
+            format!("Send {name} this command, which is valid for 30 days:\n\n{command}\n"),
+        ));
+    }
+    // Scripts read the bare invitation, and standard error may go to a log, so it gets no secret.
+    if !ctx.json {
+        say!("{name} logs in with this invitation on standard input: {login} -");
+    }
     Ok(Reply::new(&document, invitation + "\n"))
 }
 

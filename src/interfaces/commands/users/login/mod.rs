@@ -17,7 +17,7 @@ use crate::{CommandContext, CommandResult, Failure, Global, Reply, Style, Table,
 /// `starling login`.
 #[derive(Debug, Clone, Args)]
 pub struct LoginArgs {
-    /// API addresses of one or more peers, as HOST[:PORT], with #KEY to insist on one peer (default: those of the context)
+    /// API addresses of one or more peers, as HOST[:PORT], with #KEY to insist on one peer (default: those of the context); a token or an invitation may stand among them
     #[arg(value_name = "PEER")]
     peers: Vec<String>,
     /// SHA-256 fingerprint of the mesh's root certificate, as `starling trust show` prints it
@@ -75,7 +75,12 @@ pub async fn limited_sight(ctx: &CommandContext) -> &'static str {
 }
 
 /// `starling login`
-pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
+pub async fn login(global: &Global, mut args: LoginArgs) -> CommandResult {
+    let mut tokens: Vec<String> = args.peers.extract_if(.., |word| connect::is_token(word)).collect();
+    let given_token = tokens.pop().or_else(|| global.token.clone());
+    if !tokens.is_empty() {
+        return Err(Failure::usage("more than one token was given", "give one, and the peers' addresses"));
+    }
     let saved = crate::connect::contexts::load()?;
     let mut name = global.context.clone();
     if name.as_deref().is_some_and(|name| !words::name(name)) {
@@ -93,6 +98,10 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
                 targets,
             )
         }
+        None if given_token.is_some() && saved.contexts.is_empty() => {
+            let hint = "run `starling login PEER TOKEN`, with an address from your administrator";
+            return Err(Failure::usage("a token does not say where the mesh is", hint));
+        }
         None => {
             let (own, old) = saved.pick(name.as_deref())?;
             name = Some(own);
@@ -109,8 +118,8 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
     };
     // Without a terminal nobody can confirm a root, so an invitation must be read first.
     let is_piped =
-        global.token.as_deref() == Some("-") && !std::io::IsTerminal::is_terminal(&std::io::stdin());
-    let token = if is_piped { Some(read_token()?) } else { global.token.clone() };
+        given_token.as_deref() == Some("-") && !std::io::IsTerminal::is_terminal(&std::io::stdin());
+    let token = if is_piped { Some(read_token()?) } else { given_token };
     let fingerprint = args.fingerprint.or_else(|| split_invitation(token.as_deref()?).1);
     let root = trust::root(&targets, global.ca.as_deref(), fingerprint.as_deref(), &saved).await?;
     context.ca = root.certificate;
