@@ -106,6 +106,33 @@ async fn a_name_stands_for_its_newest_job() {
 }
 
 #[tokio::test]
+async fn filters_delete_only_ended_jobs_and_other_peoples_only_on_request() {
+    let fake = Fake::new("a");
+    let [failed, succeeded, waiting] = [(); 3].map(|()| put(&fake, "retries: 0"));
+    for (id, exit_code) in [(succeeded, 0), (failed, 1)] {
+        fake.place(id, "a");
+        fake.close(id, exit_code);
+    }
+    let peer = peer(fake);
+    for line in ["job rm x --state failed", "job x rm --mine", "job rm x --dry-run", "job rm --name= --yes"] {
+        assert!(parse(words(&format!("starling {line}"))).is_err(), "{line}");
+    }
+    for (line, key, wanted) in [
+        ("job rm --state failed", "jobs", vec![]),
+        ("job rm --tenant default --dry-run", "would_delete", vec![succeeded, failed]),
+        ("job rm --tenant default --state failed", "jobs", vec![failed]),
+    ] {
+        let reply = peer.does(&words(line)).await.expect(line);
+        let ids: Vec<_> = reply.document[key].as_array().expect(line).iter().map(|job| &job["id"]).collect();
+        assert_eq!((reply.code, json!(ids)), (exit::OK, json!(wanted)), "{line}");
+    }
+    for id in [succeeded, waiting] {
+        peer.does(&["job", "show", &id.to_string()]).await.expect("it is left");
+    }
+    peer.end().await;
+}
+
+#[tokio::test]
 async fn cancel_takes_several_jobs_and_filters() {
     let fake = Fake::new("a");
     let [a, b, c, d] = ["name: a-1", "name: b-1", "name: c-1, tenant: t", "name: d-1, tenant: t"]

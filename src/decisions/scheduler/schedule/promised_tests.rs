@@ -41,6 +41,18 @@ fn other(s: &S, gpus: u32, run: Option<u64>) -> Request {
 }
 
 #[test]
+fn an_attempt_that_cannot_be_preempted_gets_more_time_only_until_a_promise() {
+    let mut s = S::new(&nodes(1, 8), Config::default());
+    let t = promise(&s, 1, "t", 8, (1_000, 2_000));
+    pin(&mut s, 0, vec![t]);
+    s.join(1, Request { preemptible: false, ..other(&s, 4, Some(100)) }, at(0));
+    s.join(2, Request { preemptible: true, ..other(&s, 4, Some(100)) }, at(0));
+    assert_eq!(granted(&s.decide(at(0), &all)), [1, 2]);
+    let may = |key, seconds| s.may_run_for(&key, Span::secs(seconds), at(1));
+    assert_eq!([may(1, 900), may(1, 1_100), may(2, 1_100)], [true, false, true]);
+}
+
+#[test]
 fn others_use_it_only_if_they_end_before() {
     let mut s = S::new(&nodes(2, 8), Config::default());
     let t = promise(&s, 1, "t", 16, (1_000, 2_000));

@@ -3,7 +3,9 @@
 
 use std::path::PathBuf;
 
+use clap::builder::{NonEmptyStringValueParser, TypedValueParser};
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
+use starling_base::PeerName;
 
 use super::RunArgs;
 
@@ -101,11 +103,13 @@ impl RunFlags {
 /// The verbs of `starling job` that may come before the job.
 #[derive(Debug, Subcommand)]
 pub enum JobVerb {
-    /// Delete ended jobs with their outputs, checkpoints and logs
+    /// Delete ended jobs with their outputs, checkpoints and logs, by id, name or filter
     Rm {
         /// Job ids (at least their first 4 characters) or job names; ID.INDEX for a job of an array
-        #[arg(value_name = "ID")]
+        #[arg(value_name = "ID", conflicts_with_all = RemovalFilters::IDS)]
         ids: Vec<String>,
+        #[command(flatten)]
+        filters: RemovalFilters,
     },
     /// Exempt jobs and their files from expiry
     Keep {
@@ -137,6 +141,53 @@ pub enum JobVerb {
     },
 }
 
+/// The filters of `starling jobs`, by which `starling job rm` selects jobs.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+pub struct RemovalFilters {
+    /// Jobs of this tenant, whoever submitted them (without this and --user, filters select only your own jobs)
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    pub tenant: Option<String>,
+    /// Jobs that this user submitted
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub user: Option<String>,
+    /// Jobs that you submitted
+    #[arg(long, conflicts_with = "user")]
+    pub mine: bool,
+    /// Jobs in these states, such as failed,cancelled
+    #[arg(long, value_parser = NonEmptyStringValueParser::new().try_map(|text| super::states::parse(&text)))]
+    pub states: Option<String>,
+    /// Jobs with one of these names, separated by commas
+    #[arg(long, value_name = "NAMES", value_parser = NonEmptyStringValueParser::new().try_map(|text| super::jobs::job_names(&text)))]
+    pub name: Option<String>,
+    /// Jobs that last ran on this cluster
+    #[arg(long, value_name = "NAME")]
+    pub cluster: Option<PeerName>,
+    /// Jobs submitted since this time: an age (2h), a date (2026-06-01) or a full time
+    #[arg(long, value_name = "WHEN", value_parser = NonEmptyStringValueParser::new())]
+    pub since: Option<String>,
+    /// Jobs submitted before this time
+    #[arg(long, value_name = "WHEN", value_parser = NonEmptyStringValueParser::new())]
+    pub until: Option<String>,
+    /// Jobs of this array
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    pub array: Option<String>,
+    /// List the jobs that the filters select, without deleting them
+    #[arg(long, conflicts_with = "ids")]
+    pub dry_run: bool,
+    /// Do not ask before deleting the jobs that the filters select
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+impl RemovalFilters {
+    const IDS: [&str; 9] = ["tenant", "user", "mine", "states", "name", "cluster", "since", "until", "array"];
+
+    /// Whether any filter is given.
+    pub fn selects(&self) -> bool {
+        *self != Self { dry_run: self.dry_run, yes: self.yes, ..Self::default() }
+    }
+}
+
 impl JobVerb {
     pub fn add_to(job: clap::Command) -> clap::Command {
         let about =
@@ -150,12 +201,18 @@ impl JobVerb {
     /// Reads the verb and its jobs. A job may also stand before the verb, as it does with the other verbs.
     pub fn read(job: &ArgMatches) -> Result<Self, clap::Error> {
         let mut verb = Self::from_arg_matches(job)?;
-        let (Self::Rm { ids } | Self::Keep { ids, .. } | Self::Set { ids, .. }) = &mut verb;
+        let is_filtered = matches!(&verb, Self::Rm { filters, .. } if filters.selects() || filters.dry_run);
+        let has_filter = matches!(&verb, Self::Rm { filters, .. } if filters.selects());
+        let (Self::Rm { ids, .. } | Self::Keep { ids, .. } | Self::Set { ids, .. }) = &mut verb;
         if job.contains_id("word") {
             return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, "give only one verb\n"));
         }
         ids.splice(..0, job.get_one::<String>("id").cloned());
-        if ids.is_empty() {
+        if is_filtered && !ids.is_empty() {
+            let conflict = clap::error::ErrorKind::ArgumentConflict;
+            return Err(clap::Error::raw(conflict, "name jobs, or select them with filters, but not both\n"));
+        }
+        if ids.is_empty() && !has_filter {
             return Err(clap::Error::raw(
                 clap::error::ErrorKind::MissingRequiredArgument,
                 "name at least one job\n",

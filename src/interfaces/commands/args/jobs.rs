@@ -128,7 +128,7 @@ pub(crate) fn gpu_count_with_model(text: &str) -> Result<u32, String> {
 
 /// Refuses patterns in `--name`. No job has such a name, and an empty answer would look as if the pattern had been
 /// tried.
-fn job_names(text: &str) -> Result<String, &'static str> {
+pub(super) fn job_names(text: &str) -> Result<String, &'static str> {
     if text.is_empty() || text.contains(['*', '?']) {
         Err("must be whole names with commas between them, such as a,b; patterns are not matched")
     } else {

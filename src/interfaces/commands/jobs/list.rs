@@ -41,10 +41,7 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
     let user = if args.mine {
         Some(ctx.client.get::<starling_client::documents::WhoAmI>("/v1/whoami").await?.name)
     } else {
-        // A terminal shows "local user N" as "uid N", so the filter accepts that spelling too.
-        args.user.as_ref().map(|user| {
-            user.strip_prefix("uid ").map_or_else(|| user.clone(), |uid| format!("local user {uid}"))
-        })
+        args.user.as_deref().map(submitter)
     };
     let asked = [
         ("user", &user),
@@ -111,6 +108,11 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
     let mut reply = Reply::new(&list, text).with_code(code);
     comparison.add_to(&mut reply.document);
     Ok(reply)
+}
+
+/// The submitter that `--user` names. A terminal shows "local user N" as "uid N", so that spelling counts too.
+pub fn submitter(user: &str) -> String {
+    user.strip_prefix("uid ").map_or_else(|| user.to_owned(), |uid| format!("local user {uid}"))
 }
 
 /// `starling jobs --at CLUSTER`

@@ -12,6 +12,7 @@ pub(crate) mod get;
 pub(crate) mod interrupt;
 pub(crate) mod list;
 pub(crate) mod operator;
+mod removal;
 pub(crate) mod resume;
 pub(crate) mod resume_hint;
 pub(crate) mod retention;

@@ -4,16 +4,20 @@ use axum::http::Method;
 use serde_json::{Value, json};
 use starling_base::Span;
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{EditRequest, EditedJob, JobDetails, JobRemoval};
+use starling_client::documents::{EditRequest, EditedJob, JobDetails};
 use starling_os::say;
 
 use crate::args::JobVerb;
-use crate::output::count;
 use crate::{CommandContext, CommandResult, Failure, Reply, error_text, exit, names};
 
 /// Applies the verb to each job, and carries on after one that is unknown or refused.
 pub async fn perform(ctx: &CommandContext, verb: JobVerb) -> CommandResult {
-    let (JobVerb::Rm { ids } | JobVerb::Keep { ids, .. } | JobVerb::Set { ids, .. }) = &verb;
+    if let JobVerb::Rm { filters, .. } = &verb
+        && filters.selects()
+    {
+        return Box::pin(super::removal::remove_matching(ctx, filters)).await;
+    }
+    let (JobVerb::Rm { ids, .. } | JobVerb::Keep { ids, .. } | JobVerb::Set { ids, .. }) = &verb;
     let mut jobs = Vec::new();
     let mut text = String::new();
     let mut code = exit::OK;
@@ -52,7 +56,7 @@ async fn one(ctx: &CommandContext, verb: &JobVerb, given: &str) -> Result<(Value
         request.start_after.clone_from(start_after);
         return set(ctx, &path, &request).await;
     }
-    let JobVerb::Keep { undo, .. } = verb else { return remove(ctx, &path).await };
+    let JobVerb::Keep { undo, .. } = verb else { return super::removal::remove(ctx, &path).await };
     let method = if *undo { Method::DELETE } else { Method::PUT };
     let job: JobDetails = ctx.client.send(method, &format!("{path}/keep"), None).await?;
     let id = job.id.short();
@@ -88,20 +92,4 @@ async fn set(
         job.start_after_ms.map(|ms| starling_model::timestamp::to_rfc3339(starling_base::WallTime(ms)));
     let start = start.map(|time| format!("it starts no earlier than {time}\n")).unwrap_or_default();
     Ok((json!(job), format!("job {id} has priority {} and {limit}\n{start}{held}", job.priority)))
-}
-
-async fn remove(ctx: &CommandContext, path: &str) -> Result<(Value, String), ClientFailure> {
-    let mut all: JobRemoval = ctx.client.send(Method::DELETE, path, None).await?;
-    let id = all.id.short();
-    while let Some(from) = all.next {
-        say!("deleting array {id}: {} so far", count(all.deleted, "job"));
-        let path = format!("/v1/jobs/{}?from={from}", all.id);
-        let more: JobRemoval = ctx.client.send(Method::DELETE, &path, None).await?;
-        all.deleted += more.deleted;
-        all.kept += more.kept;
-        all.next = more.next;
-    }
-    let parts = (all.deleted > 1).then(|| format!(" and {} of it", count(all.deleted - 1, "job")));
-    let kept = (all.kept > 0).then(|| format!(", but not {}", count(all.kept, "kept job")));
-    Ok((json!(all), format!("deleted job {id}{}{}\n", parts.unwrap_or_default(), kept.unwrap_or_default())))
 }

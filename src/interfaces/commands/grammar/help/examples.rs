@@ -21,6 +21,7 @@ pub const EXAMPLES: &[&str] = &[
     "job set k3vq7m2a --hold",
     "job keep train",
     "job rm k3vq7m2a p5xw2d7c",
+    "job rm --state failed,cancelled --until 7d --dry-run",
     "job trace train --events",
     "job list --mine",
     "job confirm-lost k3vq7m2a --attempt 2 --yes",

@@ -53,7 +53,7 @@ pub const NOTES: &[(&str, &str)] = &[
     ("logout", "The context keeps its peers and its root certificate."),
     ("apply", "It exits with 7 if only some changes were made."),
     ("export", "It prints no secrets or tokens. It exits with 7 if some objects could not be read."),
-    ("job rm", "It carries on after a job that is unknown or refused."),
+    ("job rm", "It carries on after a job that is unknown or refused. Filters leave out kept jobs, and --state leaves out an array that has jobs in other states."),
     ("job confirm-lost", "Without --yes, it only prints the risk."),
     ("data put", "It returns when the version is durable. Symbolic links that leave the folder give a \
         warning. With --in-place, the links of a Hugging Face cache are not followed by default."),
