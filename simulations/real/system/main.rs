@@ -69,6 +69,7 @@ mod remote;
 mod removal;
 mod renting;
 mod replica_container;
+mod reported_metrics;
 mod requests;
 mod reserve;
 mod retention;

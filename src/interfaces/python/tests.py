@@ -68,7 +68,7 @@ class PackageTests(unittest.TestCase):
         second = first.resume([sys.executable, "-u", "train.py"], max_runtime="1h", env={"BATCH": 16})
         self.assertEqual(second.wait().state, "succeeded")
         self.assertEqual(second.metrics(), {"step": 7, "early": 2, "val_loss": 1e-7})
-        self.assertIn(7, second.history()["step"])
+        self.assertEqual(second.history(), {"step": [1, 7], "early": [2, None], "val_loss": [None, 1e-7]})
         self.assertEqual((second.get("-out") / "model").read_text(), "trained")
 
     def test_logs_arrive_while_the_job_runs_and_leaving_them_does_not_stop_it(self):

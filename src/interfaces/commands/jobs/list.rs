@@ -62,20 +62,22 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
     let mut list: JobDetailsList = ctx.client.get(&path).await?;
     let comparison = sweep::compare(ctx, &path, &mut list, &args).await?;
     let style = ctx.style;
-    let headings = [
-        "ID", "NAME", "STATE", "TENANT", "USER", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE",
-        "REASON",
-    ];
-    let mut table = Table::new(style, &headings)
-        .optional(&["MODEL", "TENANT", "ATTEMPT", "USER", "RUNTIME", "GPUS"])
-        .one_line(&["NAME", "REASON"]);
     let now = wall_now().0;
     let mut jobs: Vec<_> = list.jobs.iter().collect();
     if args.array.is_some() {
         jobs.compact_sort_by_key(|job| job.array_of.as_ref().map(|of| of.index));
     }
-    for job in jobs {
-        table.row([
+    // Scripts rely on the columns that a pipe gets.
+    let costs = if crate::output::on_terminal() { super::cost::columns(&jobs) } else { Vec::new() };
+    let mut headings = vec![
+        "ID", "NAME", "STATE", "TENANT", "USER", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE",
+    ];
+    headings.extend(costs.iter().map(|(heading, _)| *heading).chain(["REASON"]));
+    let mut table = Table::new(style, &headings)
+        .optional(&["STORED", "USD", "MODEL", "TENANT", "ATTEMPT", "USER", "RUNTIME", "GPUS"])
+        .one_line(&["NAME", "REASON"]);
+    for (row, job) in jobs.iter().enumerate() {
+        let cells = [
             job.id.short(),
             fit(&job.name, 32),
             style.state(job.state_word()) + if job.no_majority && !job.done { "?" } else { "" },
@@ -87,8 +89,9 @@ pub async fn list(ctx: &CommandContext, args: JobsArgs) -> CommandResult {
             job.epoch.to_string(),
             run_time(job, now).map_or_else(|| "-".into(), brief),
             brief(now.saturating_sub(job.submitted_at_ms)),
-            naming_people(ctx, &job.summary()),
-        ]);
+        ];
+        let costs = costs.iter().map(|(_, cells)| cells[row].clone());
+        table.row(cells.into_iter().chain(costs).chain([naming_people(ctx, &job.summary())]));
     }
     crate::users::login::note_omitted_jobs(ctx).await;
     let mut text = if list.jobs.is_empty() { "no jobs\n".to_owned() } else { table.render() };
@@ -178,7 +181,8 @@ pub async fn show(ctx: &CommandContext, id: &str) -> CommandResult {
     {
         let _ = writeln!(std::io::stdout(), "{}", job_text(ctx, &job, None).trim_end());
     }
-    let job: JobDetails = agreed?;
+    let mut job: JobDetails = agreed?;
+    super::cost::sum_array(ctx, &mut job).await;
     let (usage, usage_error) = match super::samples::fetch(ctx, &job).await {
         Ok(usage) => (usage, None),
         Err(error) => (None, Some(error)),
@@ -295,6 +299,7 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
     let start = job.start_after_ms.map(starling_base::WallTime);
     rows.extend(start.map(|at| ("start after", starling_model::timestamp::to_rfc3339(at))));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));
+    rows.extend(super::cost::rows(job));
     rows.extend(job.expiry_words().map(|expiry| ("expires", expiry)));
     if let Some(by) = &job.cancelled_by
         && remarks::canceller(&job.reason).is_none()

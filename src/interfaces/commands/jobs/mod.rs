@@ -4,6 +4,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod cancel;
+pub(crate) mod cost;
 pub(crate) mod dry_run;
 #[cfg(test)]
 mod dry_run_tests;

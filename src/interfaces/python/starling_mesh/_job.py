@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -53,6 +54,25 @@ class Status:
 
 def _status(job: Document) -> Status:
     return Status(job["id"], job["state"], job["done"], job["reason"], job)
+
+
+def _columns(reports: Document) -> dict[str, list[float | None]]:
+    """Aligns the metrics' reports: by step if the steps of each only rise, and otherwise by time."""
+    all_steps = [one["steps"] for one in reports.values()]
+    by_step = all(None not in steps and steps == sorted(set(steps)) for steps in all_steps)
+    rows: dict[tuple[int, int], dict[str, float]] = {}
+    for name, one in reports.items():
+        # Several reports may come in one millisecond.
+        seen: Counter[int] = Counter()
+        for at_ms, step, value in zip(one["at_ms"], one["steps"], one["values"]):
+            position = step if by_step else at_ms
+            row = rows.setdefault((position, seen[position]), {})
+            seen[position] += 1
+            row[name] = value
+            if step is not None:
+                row["step"] = step
+    names = sorted({name for row in rows.values() for name in row})
+    return {name: [rows[key].get(name) for key in sorted(rows)] for name in names}
 
 
 def command_words(command: str | Sequence[Value]) -> list[str]:
@@ -120,17 +140,25 @@ class Job(HasId):
 
     def metrics(self) -> dict[str, float]:
         """The last value of each metric that any attempt has reported, unless that is NaN or infinite."""
-        return {name: float(one["last"]) for name, one in self._series().items() if one["points"][-1:] != [None]}
+        series = (self._usage().get("samples") or {}).get("metrics", {})
+        return {name: float(one["last"]) for name, one in series.items() if one["points"][-1:] != [None]}
 
     def history(self) -> dict[str, list[float | None]]:
-        """Each metric's means over equal intervals of the newest attempt. An interval without a report has None."""
-        return {name: series["points"] for name, series in self._series().items()}
+        """Each metric's values as they were reported, over all attempts and the jobs that this one continues.
 
-    def _series(self) -> Document:
+        The lists are the columns of one table, with None where a metric has no value. Long curves are thinned.
+        """
+        usage = self._usage()
+        if reports := usage.get("history"):
+            return _columns(reports)
+        # An older peer has only the means over equal intervals, and so has a job that reports nothing but its step.
+        return {name: one["points"] for name, one in (usage.get("samples") or {}).get("metrics", {}).items()}
+
+    def _usage(self) -> Document:
         for _ in range(SAMPLE_REQUESTS_MAX):
             job = self.status().document
             if "usage_error" not in job:
-                return dict((job.get("usage", {}).get("samples") or {}).get("metrics", {}))
+                return dict(job.get("usage", {}))
             if job["usage_error"]["code"] != "timeout":
                 break
         raise error_from(job["usage_error"])

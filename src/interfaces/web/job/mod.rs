@@ -15,7 +15,6 @@ pub(crate) mod waterfall;
 
 use axum::extract::State;
 use axum::response::Response;
-use futures::future::join_all;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{
@@ -26,6 +25,7 @@ use starling_model::cause::Cause;
 use starling_model::files::staging::{PartState, Staging};
 use starling_model::record::recovery;
 use starling_model::{JobRecord, JobState, Outcome};
+use starling_server::api::monitoring::curves::Source as SamplesSource;
 use starling_server::api::monitoring::{samples, trace};
 use starling_server::api::record::resolve;
 use starling_server::api::request::input::{PathSegment, Q};
@@ -152,29 +152,27 @@ async fn render(
 
 /// The curves of a job's attempts, the samples of the newest that has run, and whether all could be fetched.
 async fn attempts_compared(api: &Api, record: &JobRecord) -> (Markup, Option<SamplesWithNotices>, bool) {
-    let started: Vec<_> = record.attempts.iter().filter(|attempt| attempt.started_at.is_some()).collect();
-    let charted = &started[started.len().saturating_sub(ATTEMPTS_CHARTED)..];
-    let mut fetched = join_all(charted.iter().map(|attempt| samples::promptly(api, record, attempt))).await;
+    let samples::JobSamples { newest, stretches } = samples::of_job(api, record).await;
+    let skipped = stretches.len().saturating_sub(ATTEMPTS_CHARTED);
     let mut runs = Vec::new();
     let mut missing = Vec::new();
-    for (attempt, document) in charted.iter().zip(&fetched) {
-        let name = format!("attempt {} on {}", attempt.epoch, attempt.cluster);
-        missing.extend(document.is_none().then(|| name.clone()));
-        runs.push(Run {
-            name,
-            samples: document.as_ref().and_then(|document| document.samples.clone()).unwrap_or_default(),
-        });
+    for stretch in stretches.into_iter().skip(skipped) {
+        let mut name = format!("attempt {}", stretch.epoch);
+        if stretch.job != record.id() {
+            name += &format!(" of {}", stretch.job.short());
+        }
+        if let Some(cluster) = &stretch.cluster {
+            name += &format!(" on {cluster}");
+        }
+        missing.extend((stretch.source == SamplesSource::Nowhere).then(|| name.clone()));
+        runs.push(Run { name, samples: stretch.samples.unwrap_or_default() });
     }
-    let note = if charted.len() < started.len() {
-        format!("the last {ATTEMPTS_CHARTED} attempts")
-    } else {
-        String::new()
-    };
+    let note = if skipped > 0 { format!("the last {ATTEMPTS_CHARTED} attempts") } else { String::new() };
     let charts = html! {
         (curves(&runs, true, &note))
         @if !missing.is_empty() { p.soft { "The metrics of " (missing.join(", ")) " cannot be fetched at the moment." } }
     };
-    (charts, fetched.pop().flatten(), missing.is_empty())
+    (charts, newest, missing.is_empty())
 }
 
 fn heading(
@@ -335,6 +333,8 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             @if let Some(limit) = job.time_limit_words(wall_now().0, html::brief) { dt { "Time limit" } dd { (limit) } }
             @if let Some(at) = job.finished_at_ms { dt { "Finished" } dd { (time(at)) } }
             @if let Some(expiry) = job.expires_at_ms.map(clock).or_else(|| job.expiry_words().map(|words| html! { (words) })) { dt { "Expires" } dd { (expiry) } }
+            @if let Some(milli) = job.cost_milli { dt { "Cost" } dd { (starling_client::documents::usd(milli)) " USD" @if !job.done { " so far" } } }
+            @if let Some(bytes) = job.stored_bytes.filter(|bytes| *bytes > 0 && job.array.is_none()) { dt { "Stored files" } dd { (starling_base::Bytes(bytes).to_string()) } }
             @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (html::user(&cancel.by, 200)) } }
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }

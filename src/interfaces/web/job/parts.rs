@@ -131,12 +131,12 @@ pub(super) async fn of_groups(api: &Api, job: &JobDetails) -> (Markup, bool) {
     (html! { div.slot { (charts) } (panel("Groups", "each has its own logs and outputs", body)) }, is_final)
 }
 
-/// The samples of a job's newest attempt, or none if they cannot be fetched.
+/// A job's metrics over all of its attempts, or none if they cannot be fetched.
 pub(super) async fn sampled(api: &Api, job: &JobDetails) -> Option<Samples> {
     if job.attempts.iter().all(|attempt| attempt.started_at_ms.is_none()) {
         return Some(Samples::default());
     }
-    Some(samples::newest(api, &read(api, job.id).await?).await?.sampled.samples.unwrap_or_default())
+    samples::whole(api, &read(api, job.id).await?).await
 }
 
 /// The key by which a table is sorted, and the address for another.
@@ -206,5 +206,5 @@ async fn compared(
         @if jobs.is_empty() { (html::remark("There are none to show.")) } @else { div.scroll { table { thead { tr { (headings) } } tbody { (rows) } } } }
         @if missing > 0 { p.late { "The metrics of " (html::count(missing, "job")) " cannot be fetched at the moment." } }
     };
-    (table, curves(&runs, false, "the newest attempt of each row below"), missing == 0)
+    (table, curves(&runs, false, "one for each row below"), missing == 0)
 }

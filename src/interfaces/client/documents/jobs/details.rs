@@ -77,7 +77,8 @@ pub struct JobDetails {
     #[schemars(with = "std::collections::BTreeMap<String, f64>")]
     #[doc(hidden)]
     pub metrics: LastMetrics,
-    /// What the job's attempts have cost so far, in thousandths of a US dollar. It is absent if none had a price.
+    /// What the job's attempts have cost so far, in thousandths of a US dollar. It is absent if none had a price,
+    /// and for an array or a job with groups, whose parts have their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cost_milli: Option<u64>,
     /// The size of one copy of the job's code, checkpoints and outputs. Files that they share count for each of them.
@@ -285,6 +286,11 @@ impl JobDetails {
             && self.resumed_as.or(self.group_of).is_none()
             && checkpoints.is_some_and(|all| !all.kept.is_empty())
     }
+}
+
+/// A [`JobDetails::cost_milli`] in US dollars, with a third decimal below one dollar.
+pub fn usd(milli: u64) -> String {
+    format!("{:.*}", if milli < 1_000 { 3 } else { 2 }, milli as f64 / 1e3)
 }
 
 fn stored_bytes(record: &JobRecord) -> u64 {

@@ -10,7 +10,7 @@ mod submit;
 mod why;
 
 pub use causes::{AttemptCause, WhyDetails};
-pub use details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeRequest, WaitDetails};
+pub use details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeRequest, WaitDetails, usd};
 pub use edit::{EditRequest, EditedJob};
 pub use names::ResolvedDetails;
 pub use outputs::lost_outputs_remedy;

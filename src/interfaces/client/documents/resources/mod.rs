@@ -5,6 +5,6 @@ mod nodes;
 
 pub use energy::EnergyDocument;
 pub use nodes::{
-    CordonBody, NodeDocument, NodeList, NodeListWithRacks, NodeRemoval, NodeRemovalBody, NodeToken,
-    NodeTokenBody, SamplesDocument, SamplesWithNotices, UncordonBody,
+    CordonBody, MetricHistory, NodeDocument, NodeList, NodeListWithRacks, NodeRemoval, NodeRemovalBody,
+    NodeToken, NodeTokenBody, SamplesDocument, SamplesWithNotices, UncordonBody,
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::PeerName;
-use starling_model::monitoring::samples::Samples;
+use starling_model::monitoring::samples::{self, Samples};
 use starling_model::resources::node_health::NodeReport;
 
 /// One node of a cluster.
@@ -90,12 +90,45 @@ pub struct SamplesWithNotices {
     /// Why metrics that only an earlier attempt has reported may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics_problem: Option<String>,
+    /// Each metric's reports over all of the job's attempts, and those of the jobs that it continues. It is absent with
+    /// `epoch`, and from older peers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
+    pub history: BTreeMap<String, MetricHistory>,
+}
+
+/// A metric's reports, oldest first, in three lists of the same length. Steps that were run again appear once.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct MetricHistory {
+    /// The time of each report, in milliseconds since 1970.
+    pub at_ms: Vec<u64>,
+    /// The newest value of the metric `step` then, or null.
+    pub steps: Vec<Option<u64>>,
+    /// The values.
+    pub values: Vec<f32>,
+}
+
+impl MetricHistory {
+    /// The reports of each metric but `step`.
+    pub fn all(all: &Samples) -> BTreeMap<String, Self> {
+        let mut histories: BTreeMap<String, Self> = BTreeMap::new();
+        for (name, series) in &all.metrics {
+            for report in samples::reports(series) {
+                let history = histories.entry(name.clone()).or_default();
+                history.at_ms.push(all.started_at_ms.saturating_add(report.after_ms));
+                history.steps.push(report.step);
+                history.values.push(report.value);
+            }
+        }
+        histories
+    }
 }
 
 impl SamplesWithNotices {
     /// Adds notices to samples.
     pub fn new(sampled: SamplesDocument, notices: Vec<String>) -> Self {
-        Self { sampled, notices, metrics_problem: None }
+        Self { sampled, notices, metrics_problem: None, history: BTreeMap::new() }
     }
 }
 

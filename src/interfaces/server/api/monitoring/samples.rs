@@ -1,29 +1,22 @@
-//! Serves what an attempt has used and the metrics that it has reported. These samples are kept at the attempt's
-//! cluster.
-
-use std::time::Duration;
+//! Serves what an attempt has used, and the metrics that its job has reported. The attempt's cluster keeps its samples,
+//! and the job's record has a copy of the metrics.
 
 use axum::Json;
 use axum::extract::State;
-use futures::future::join_all;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, Span};
-use starling_client::documents::{SamplesDocument, SamplesWithNotices};
+use starling_client::documents::{MetricHistory, SamplesDocument, SamplesWithNotices};
 use starling_model::monitoring::samples::{Samples, carry_over};
-use starling_model::report::Liveness;
-use starling_model::{AttemptSummary, JobRecord};
-use starling_os::task;
+use starling_model::record::measured::metrics;
+use starling_model::{AttemptSummary, JobRecord, Outcome};
 use starling_protocol::api::AttemptKey;
 
-use crate::api::peers::forward;
+pub use super::attempt_samples::promptly;
+use super::attempt_samples::{here, is_alive, of};
+use super::curves::{Source, Stretch, earlier, joined};
 use crate::api::record::resolve;
 use crate::api::request::input::{PathSegment, Q};
-use crate::api::{Api, ApiError, ApiResult, files};
-
-/// A job's page does not wait longer for its charts.
-const SHOWN_WITHIN: Duration = Duration::from_secs(1);
-/// How many earlier attempts are asked for their metrics.
-const EARLIER_MAX: usize = 32;
+use crate::api::{Api, ApiError, ApiResult};
 
 /// The query of a request for samples.
 #[derive(Deserialize)]
@@ -39,51 +32,134 @@ pub async fn get(
     Q(query): Q<SamplesQuery>,
 ) -> ApiResult<Json<SamplesWithNotices>> {
     let record = resolve::get(&api, resolve::resolve(&api, &id.0).await?).await?;
-    if query.epoch.is_some() {
-        return of(&api, &record, query.epoch.map(Epoch)).await.map(Json);
+    let epoch = query.epoch.map(Epoch);
+    let is_asked = |a: &&AttemptSummary| epoch.map_or(a.started_at.is_some(), |epoch| a.epoch == epoch);
+    let Some(attempt) = record.attempts.iter().rfind(is_asked) else {
+        return of(&api, &record, epoch).await.map(Json);
+    };
+    if epoch.is_some() {
+        return patiently(&api, &record, attempt).await.map(|(document, _)| Json(document));
     }
-    let (newest, earlier) = tokio::join!(of(&api, &record, None), earlier(&api, &record));
-    Ok(Json(with_earlier(newest?, earlier)))
+    let (newest, earlier) = tokio::join!(patiently(&api, &record, attempt), earlier(&api, &record));
+    let (document, stretch) = newest?;
+    Ok(Json(complete(&record, document, &stretch, &earlier)))
 }
 
-/// The samples of the job's newest attempt that has run, if its cluster is alive and answers at once.
+/// An attempt's samples. Its cluster is waited for, unless it is down or the record has the attempt's final metrics.
+async fn patiently(
+    api: &Api,
+    record: &JobRecord,
+    attempt: &AttemptSummary,
+) -> ApiResult<(SamplesWithNotices, Stretch)> {
+    let has_ended = attempt.outcome.is_some();
+    let answer = if has_usable_copy(record, attempt) && (has_ended || !is_alive(api, attempt)) {
+        promptly(api, record, attempt).await.ok_or(ApiError::Internal("samples"))
+    } else {
+        of(api, record, Some(attempt.epoch)).await
+    };
+    match answer {
+        Ok(document) => with_copy(record, attempt, Some(document)).ok_or(ApiError::Internal("samples")),
+        Err(error) => with_copy(record, attempt, None).ok_or(error),
+    }
+}
+
+/// Whether the record has a copy of the attempt's metrics whose values may be shown as its last ones.
+fn has_usable_copy(record: &JobRecord, attempt: &AttemptSummary) -> bool {
+    let is_cut_short = attempt.outcome.as_ref().is_none_or(|outcome| *outcome == Outcome::Lost);
+    let copies = metrics::copies(record);
+    let mut own = copies.iter().filter(|copy| copy.job == record.id() && copy.epoch == attempt.epoch);
+    own.any(|copy| copy.is_final || is_cut_short)
+}
+
+/// The cluster's answer, for which the record's copy stands in if it has no samples. None if there is neither.
+fn with_copy(
+    record: &JobRecord,
+    attempt: &AttemptSummary,
+    answer: Option<SamplesWithNotices>,
+) -> Option<(SamplesWithNotices, Stretch)> {
+    let copies = if has_usable_copy(record, attempt) { metrics::copies(record) } else { Vec::new() };
+    let stretch = Stretch::new(record.id(), attempt, answer.as_ref(), &copies, None);
+    if stretch.source != Source::Record {
+        return Some((answer?, stretch));
+    }
+    let sampled = SamplesDocument { epoch: attempt.epoch.0, samples: stretch.samples.clone(), idle: None };
+    let mut document = SamplesWithNotices::new(sampled, Vec::new());
+    if attempt.outcome.as_ref().is_none_or(|outcome| *outcome == Outcome::Lost) {
+        document.metrics_problem = Some(format!(
+            "the metrics of attempt {} end at its last checkpoint, because {} did not send them",
+            attempt.epoch, attempt.cluster
+        ));
+    }
+    Some((document, stretch))
+}
+
+/// All that is known of a job's samples without waiting for a cluster.
+pub struct JobSamples {
+    /// The answer of `GET /v1/jobs/{id}/samples`, unless the samples of the newest attempt that has run are not known.
+    pub newest: Option<SamplesWithNotices>,
+    /// The attempts that the job's curves consist of, oldest first.
+    pub stretches: Vec<Stretch>,
+}
+
+/// The samples of all attempts of a job, and of the jobs that it continues.
+pub async fn of_job(api: &Api, record: &JobRecord) -> JobSamples {
+    let Some(attempt) = record.attempts.iter().rfind(|attempt| attempt.started_at.is_some()) else {
+        return JobSamples { newest: None, stretches: Vec::new() };
+    };
+    let (answer, mut stretches) = tokio::join!(promptly(api, record, attempt), earlier(api, record));
+    let (newest, stretch) = match with_copy(record, attempt, answer) {
+        Some((document, stretch)) => (Some(complete(record, document, &stretch, &stretches)), stretch),
+        None => (None, Stretch::new(record.id(), attempt, None, &[], None)),
+    };
+    stretches.reverse();
+    stretches.push(stretch);
+    JobSamples { newest, stretches }
+}
+
+/// The answer of `GET /v1/jobs/{id}/samples`, if it is known at once.
 pub async fn newest(api: &Api, record: &JobRecord) -> Option<SamplesWithNotices> {
-    let attempt = record.attempts.iter().rfind(|attempt| attempt.started_at.is_some())?;
-    let (newest, earlier) = tokio::join!(promptly(api, record, attempt), earlier(api, record));
-    Some(with_earlier(newest?, earlier))
+    of_job(api, record).await.newest
+}
+
+/// The job's metrics as those of one run, with the last values of `GET /v1/jobs/{id}/samples`. None if the samples of
+/// its newest attempt are not known.
+pub async fn whole(api: &Api, record: &JobRecord) -> Option<Samples> {
+    let JobSamples { newest, stretches } = of_job(api, record).await;
+    let known = newest?.sampled.samples.unwrap_or_default().metrics;
+    let mut whole = joined(&stretches);
+    whole.metrics.retain(|name, _| known.contains_key(name));
+    Some(whole)
+}
+
+/// Adds what the earlier attempts, which are given newest first, have reported to the newest one's document.
+fn complete(
+    record: &JobRecord,
+    document: SamplesWithNotices,
+    newest: &Stretch,
+    earlier: &[Stretch],
+) -> SamplesWithNotices {
+    let answer = |stretch: &Stretch| match (stretch.source, &stretch.cluster) {
+        (Source::Nowhere, Some(cluster)) => {
+            Err(format!("{cluster} did not send those of attempt {}", stretch.epoch))
+        }
+        _ => Ok(stretch.samples.clone()),
+    };
+    let mut document = with_earlier(document, earlier.iter().map(answer).collect());
+    if earlier.iter().chain([newest]).any(|stretch| stretch.source == Source::Record)
+        && let Some(samples) = &mut document.sampled.samples
+    {
+        // A copy does not say whether values were ignored, but the record knows which last values still stand.
+        let standing = metrics::last(record);
+        let is_own =
+            |name: &String| newest.samples.as_ref().is_some_and(|own| own.metrics.contains_key(name));
+        samples.metrics.retain(|name, _| is_own(name) || standing.contains_key(name));
+    }
+    document.history = MetricHistory::all(&joined(earlier.iter().rev().chain([newest])));
+    document
 }
 
 /// An earlier attempt's samples, or why they are not known.
 type EarlierSamples = Result<Option<Samples>, String>;
-
-/// The samples of all earlier attempts, including those of the jobs that this one continues, newest first.
-async fn earlier(api: &Api, record: &JobRecord) -> Vec<EarlierSamples> {
-    if record.attempts.iter().all(|attempt| attempt.started_at.is_none()) {
-        return Vec::new();
-    }
-    let mut jobs = vec![record.clone()];
-    while let Some(resumed) = jobs.last().and_then(|job| job.spec.options().resumes)
-        && jobs.len() < EARLIER_MAX
-    {
-        // The metrics of an expired job are gone with it.
-        let Ok(Ok(job)) = tokio::time::timeout(SHOWN_WITHIN, resolve::get(api, resumed.birth.id())).await
-        else {
-            break;
-        };
-        jobs.push(job);
-    }
-    let mut reads = Vec::new();
-    for job in &jobs {
-        for attempt in job.attempts.iter().rev().filter(|attempt| attempt.started_at.is_some()) {
-            reads.push(async move {
-                let silent =
-                    || format!("{} did not send those of attempt {}", attempt.cluster, attempt.epoch);
-                Ok(promptly(api, job, attempt).await.ok_or_else(silent)?.sampled.samples)
-            });
-        }
-    }
-    join_all(reads.into_iter().skip(1).take(EARLIER_MAX)).await
-}
 
 /// Adds the metrics of earlier attempts that the newest lacks, going back for as long as no later attempt can have had
 /// another value for them.
@@ -119,42 +195,6 @@ fn with_earlier(mut document: SamplesWithNotices, earlier: Vec<EarlierSamples>) 
     document
 }
 
-/// The samples of one attempt, if its cluster is alive and answers at once.
-pub async fn promptly(api: &Api, record: &JobRecord, attempt: &AttemptSummary) -> Option<SamplesWithNotices> {
-    api.handle.view().members.get(&attempt.cluster).filter(|member| member.liveness == Liveness::Alive)?;
-    tokio::time::timeout(SHOWN_WITHIN, of(api, record, Some(attempt.epoch))).await.ok()?.ok()
-}
-
-async fn of(api: &Api, record: &JobRecord, epoch: Option<Epoch>) -> ApiResult<SamplesWithNotices> {
-    // Reported metrics are a part of the job's output.
-    starling_controllers::datasets::inside::require_inside_for(api, record).await?;
-    let job = record.id();
-    let attempt =
-        record.attempts.iter().rfind(|a| epoch.map_or(a.started_at.is_some(), |epoch| a.epoch == epoch));
-    match (attempt, epoch) {
-        (None, None) => {
-            Ok(SamplesWithNotices::new(SamplesDocument { epoch: 0, samples: None, idle: None }, Vec::new()))
-        }
-        (None, Some(epoch)) => Err(ApiError::NotFound(format!("attempt {epoch} in the record of job {job}"))),
-        (Some(attempt), _) if attempt.cluster == api.name => {
-            here(api, AttemptKey { job, epoch: attempt.epoch }, attempt.outcome.is_none()).await
-        }
-        (Some(attempt), _) => {
-            let uri = format!("/v1/local/jobs/{job}/samples?epoch={}", attempt.epoch);
-            let request = api.request_to(&attempt.cluster, "GET", uri, Vec::new());
-            let answer = api
-                .handle
-                .proxy_within(&attempt.cluster, request, &files::download_of(record, "samples"))
-                .await?;
-            let mut document: SamplesWithNotices =
-                serde_json::from_slice(&forward::read_answer(answer).await?)
-                    .map_err(|_| ApiError::Internal("samples"))?;
-            document.sampled.idle.take_if(|_| attempt.outcome.is_some());
-            Ok(document)
-        }
-    }
-}
-
 /// `GET /v1/local/jobs/{id}/samples`
 pub async fn local(
     State(api): State<Api>,
@@ -171,21 +211,6 @@ pub async fn local(
         resolve::get(&api, job).await?;
     }
     here(&api, AttemptKey { job, epoch }, true).await.map(Json)
-}
-
-async fn here(api: &Api, key: AttemptKey, may_run: bool) -> ApiResult<SamplesWithNotices> {
-    let handle = api.handle.clone();
-    // The samples may lie on a shared file system that hangs.
-    let read = task::spawn_blocking(move || {
-        let running = handle.sampled_attempts().into_iter().find(|attempt| may_run && attempt.job == key.job);
-        let sampled = SamplesDocument {
-            epoch: key.epoch.0,
-            samples: handle.samples(key),
-            idle: running.and_then(|attempt| attempt.idle),
-        };
-        SamplesWithNotices::new(sampled, handle.notices(key))
-    });
-    read.await.map_err(|_| ApiError::Internal("samples"))
 }
 
 #[cfg(test)]

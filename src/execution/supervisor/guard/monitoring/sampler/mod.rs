@@ -14,6 +14,7 @@ use starling_base::{Bytes, Instant, Span, lock};
 use starling_model::monitoring::samples::{self, Samples};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
+use starling_spool::Spool;
 
 use self::metric_lines::{LINE_MAX, MetricLines};
 use super::monitor::Monitor;
@@ -21,6 +22,7 @@ use crate::attempts::folder::{AttemptDir, GuardSpec, Remote, write_json_unsynced
 use crate::attempts::sampling::{FILE, Sampling};
 use crate::container;
 use crate::guard::checkpoints::pauses::Pauses;
+use crate::guard::checkpoints::share;
 use crate::guard::own_log;
 use crate::guard::remote::{Asker, What};
 use crate::resources::gpus::meter::{Meter, Reading, Smi};
@@ -31,6 +33,10 @@ const LAST_LOOK_WITHIN: Span = Span::secs(3);
 const LOOKUPS_MAX: u32 = 6;
 /// An exact measurement of memory slows the job while it lasts, so the pause after it is this many times as long.
 const PAUSE_PER_EXACT_LOOK: u64 = 200;
+/// How often the spool of a job that reports metrics is checked for a new snapshot. The peer takes longer to store one.
+const SNAPSHOT_POLL: Span = Span::millis(25);
+/// On a shared file system, the pause after such a check is this many times as long as the check.
+const PAUSE_PER_POLL: u64 = 100;
 
 /// The samples so far, and what the next one is compared with.
 #[derive(Debug, Default)]
@@ -42,6 +48,9 @@ struct Recording {
     watts: Option<f64>,
     /// How long the job was paused since that sample.
     paused: Span,
+    /// Whether the job has ever reported metrics, and whether it has since the samples were last published.
+    has_reported: bool,
+    has_new_reports: bool,
 }
 
 impl Recording {
@@ -91,7 +100,11 @@ struct SampleRecorder {
 impl SampleRecorder {
     fn publish(&self, is_last: bool) {
         let mut is_closed = lock(&self.is_closed);
-        let mut samples = lock(&self.recording).samples.clone();
+        let mut samples = {
+            let mut recording = lock(&self.recording);
+            recording.has_new_reports = false;
+            recording.samples.clone()
+        };
         samples::fit_to_line(&mut samples);
         // A failure loses nothing, because the next time sends everything again.
         if !*is_closed && !samples.is_empty() {
@@ -118,6 +131,8 @@ impl SampleRecorder {
 enum SamplerRequest {
     /// The programs run. A static binary brings its own source of GPU readings.
     Begin(Option<Smi>),
+    /// The job has reported its first metrics.
+    FirstReport,
     /// Asks for a last check for GPU faults. The thread drops the sender when it is done.
     LastLook(SyncSender<()>),
 }
@@ -153,8 +168,10 @@ impl Sampler {
             pauses,
             unfound,
             containers: Vec::new(),
+            spool: share(spec).map(|share| share.spool),
+            snapshot: 0,
         };
-        let (orders, received) = sync_channel(2);
+        let (orders, received) = sync_channel(3);
         let started = std::thread::Builder::new().name("sampler".into()).spawn(move || thread.run(&received));
         started.inspect_err(|error| own_log::note(&format!("{} is not sampled: {error}", spec.key))).ok()?;
         Some(Self { sampling, shared, orders })
@@ -170,7 +187,7 @@ impl Sampler {
 
     /// A listener for the metrics in one stream of output.
     pub fn listener(&self) -> Listener {
-        Listener { shared: self.shared.clone(), lines: MetricLines::default() }
+        Listener { shared: self.shared.clone(), orders: self.orders.clone(), lines: MetricLines::default() }
     }
 
     /// Publishes the last samples, once no process of the attempt is left. They say whether a GPU is to blame for a failure.
@@ -196,6 +213,9 @@ struct SamplerThread {
     containers: Vec<i32>,
     monitor: Option<Monitor>,
     pauses: Pauses,
+    /// The spool, if the job's checkpoints are stored, and the last snapshot that was seen in it.
+    spool: Option<Spool>,
+    snapshot: u64,
 }
 
 impl SamplerThread {
@@ -211,8 +231,8 @@ impl SamplerThread {
         for round in 0_u32.. {
             // Counted from the start, so that every step gets one sample.
             let wait = Span(every.0 - clock::now().since(began).0 % every.0.max(1));
-            match orders.recv_timeout(wait.to_std()) {
-                Err(RecvTimeoutError::Timeout) => {}
+            match self.wait(orders, clock::now() + wait) {
+                Err(RecvTimeoutError::Timeout) | Ok(SamplerRequest::FirstReport) => {}
                 Ok(SamplerRequest::LastLook(_done)) => {
                     return self.shared.note_faults(&meter.read(&self.sampling));
                 }
@@ -246,6 +266,34 @@ impl SamplerThread {
         }
     }
 
+    /// Waits for a request. Meanwhile, new reports are published as soon as there is a new snapshot, so that the peer
+    /// can put them into the job's record with it.
+    fn wait(
+        &mut self,
+        orders: &Receiver<SamplerRequest>,
+        until: Instant,
+    ) -> Result<SamplerRequest, RecvTimeoutError> {
+        loop {
+            let began = clock::now();
+            let mut pause = until.since(began);
+            if let Some(spool) = &self.spool
+                && lock(&self.shared.recording).has_reported
+            {
+                let snapshot = spool.last_snapshot().unwrap_or(self.snapshot);
+                pause = pause.min(clock::now().since(began).scale(PAUSE_PER_POLL, 1).max(SNAPSHOT_POLL));
+                let is_new = std::mem::replace(&mut self.snapshot, snapshot) != snapshot;
+                if is_new && lock(&self.shared.recording).has_new_reports {
+                    self.shared.publish(false);
+                }
+            }
+            match orders.recv_timeout(pause.to_std()) {
+                Ok(SamplerRequest::FirstReport) => {}
+                Err(RecvTimeoutError::Timeout) if clock::now() < until => {}
+                other => return other,
+            }
+        }
+    }
+
     fn find_containers(&mut self) {
         let Some((daemon, names)) = &mut self.unfound else { return };
         names.retain(|name| container::pid(daemon, name).inspect(|pid| self.containers.push(*pid)).is_none());
@@ -255,6 +303,7 @@ impl SamplerThread {
 /// Passes the metrics in one stream of output on to the samples.
 pub struct Listener {
     shared: Arc<SampleRecorder>,
+    orders: SyncSender<SamplerRequest>,
     lines: MetricLines,
 }
 
@@ -263,6 +312,11 @@ impl Listener {
         self.lines.push(bytes, |line| {
             let mut recording = lock(&self.shared.recording);
             let after = clock::now().since(recording.began);
+            recording.has_new_reports = true;
+            if !std::mem::replace(&mut recording.has_reported, true) {
+                // An error means that the thread has panicked.
+                let _ = self.orders.try_send(SamplerRequest::FirstReport);
+            }
             match line {
                 Some(line) => recording.samples.report(after, line),
                 None => recording.samples.ignore(&format!("a line is longer than {LINE_MAX} bytes")),
