@@ -71,6 +71,7 @@ mod renting;
 mod replica_container;
 mod reported_metrics;
 mod requests;
+mod rerun;
 mod reserve;
 mod retention;
 mod roles;

@@ -231,7 +231,7 @@ fn a_sweep_is_compared_and_one_of_its_jobs_is_resumed() {
     project.write("train.sh", format!("{STEP}; {report}"));
     let id = project.submit("run --array 2 --checkpoint results -- sh train.sh");
     project.expect(&format!("wait {id}"), 1, "failed");
-    project.expect(&format!("resume {id}"), 5, "is an array");
+    project.expect(&format!("resume {id} --fork"), 5, "is an array");
     project.expect(&format!("resume {id}.1 --wait"), 0, "succeeded");
     let table = project.run(&format!("jobs --array {id}")).ok().out;
     assert!(["loss", "1.05", "2.15"].iter().all(|part| table.contains(part)), "{table}");

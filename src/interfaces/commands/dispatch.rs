@@ -139,7 +139,7 @@ pub(crate) async fn perform(ctx: &CommandContext, mut action: Action) -> Command
     load_env_files(&mut action)?;
     let command = match action {
         Action::Run(args, flags) => return Box::pin(submit::run(ctx, args, flags)).await,
-        Action::Resume(id, args, flags) => return Box::pin(resume::resume(ctx, &id, args, flags)).await,
+        Action::Resume(order, args, flags) => return Box::pin(resume::resume(ctx, order, args, flags)).await,
         Action::Storage(args) => return Box::pin(storage::storage(ctx, args)).await,
         Action::JoinToken(command) => return Box::pin(join_tokens::perform(ctx, command)).await,
         Action::Doctor(args) => return Box::pin(doctor::run(ctx, args)).await,

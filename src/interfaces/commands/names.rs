@@ -111,7 +111,9 @@ impl FoundJob {
     /// Goes on to the last of the jobs that continue this one, which somebody else may have submitted.
     pub async fn follow(&mut self, ctx: &CommandContext) -> Result<JobDetails, ClientFailure> {
         let job = latest(ctx, &self.id).await?;
-        if let Some(old) = self.named.take_if(|old| job.resumes.is_some() && old.job.id != job.id) {
+        if let Some(old) =
+            self.named.take_if(|old| job.replaces.or(job.resumes).is_some() && old.job.id != job.id)
+        {
             let is_own = Box::pin(own::includes(ctx, job.id)).await?;
             let new = ResolvedDetails::by_name(job.id, &job.name, job.submitted_by.as_deref(), is_own);
             self.named = Some(new.despite(old.unanswered));

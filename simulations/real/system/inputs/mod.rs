@@ -131,7 +131,7 @@ impl Scene {
         let id = match way {
             Way::Resume => &ended[0],
             Way::ResumeWithCode => &ended[1],
-            Way::Download => whole,
+            Way::Download | Way::Rerun | Way::Repair => whole,
             _ => running,
         };
         let path =
@@ -162,6 +162,12 @@ impl Scene {
                 )
             }
             Way::Resume | Way::Rollback => post(json!({})),
+            Way::Rerun => post(json!({ "changes": { "run": "true" } })),
+            // The rights are checked before the job is found to have no checkpoint, or to be no array.
+            Way::Fork | Way::Repair => match post(json!({})) {
+                Err((409, _)) => Ok(Value::Null),
+                other => other,
+            },
             Way::ResumeWithCode => post(json!({ "code": new_code })),
             Way::Enter => match self.ada.run(self.peer(), &["exec", id, "--", "true"]) {
                 out if out.code == 0 => Ok(Value::Null),

@@ -406,7 +406,7 @@ causes! {
     // A job ends for a cause that is not an attempt's.
     DependencyUnmet, "dependency-unmet", Nobody,
         "The job never started, because a job that it needs did not end as required.",
-        "Run that job again, and then submit this one again.";
+        "Resume or rerun that job with `--dependents`, which also brings this one back.";
     CodeNotStored, "code-not-stored", Site,
         "The job's code did not reach enough clusters.",
         "See `starling doctor`, and submit the job again.";

@@ -149,6 +149,8 @@ features! {
     Sweeps = "sweeps", None;
     /// Raises the time limit of a running attempt.
     RaisedLimits = "raised-limits", None;
+    /// Forks, and reruns that take over the old job's inputs.
+    Forks = "forks", None;
 }
 
 impl Feature {
@@ -311,6 +313,10 @@ impl JobOptions {
             reads_outputs: _,
             after_options: _,
             resumes,
+            reruns,
+            // No feature is needed, because a peer that ignores it cancels the job, as it always did.
+            replaced_jobs: _,
+            after_fork,
             stop_when_idle,
             connect,
             groups,
@@ -331,6 +337,12 @@ impl JobOptions {
         let needs = [
             (Feature::JobOptions, true),
             (Feature::ResumeOutputs, resumes.as_ref().is_some_and(|resumed| resumed.from_outputs)),
+            (
+                Feature::Forks,
+                *after_fork
+                    || resumes.as_ref().is_some_and(|resumed| resumed.fork.is_some())
+                    || reruns.as_ref().is_some_and(|rerun| !rerun.inputs_from.is_empty()),
+            ),
             (Feature::IdleStop, stop_when_idle.is_some()),
             (Feature::Connect, !connect.is_empty()),
             (Feature::GroupPrograms, !groups.is_empty()),

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::array::ArrayChange;
 use super::files::ResultStatus;
-use super::{Birth, Refused};
-use crate::JobRecord;
+use super::{Birth, Refused, fork, stand_in};
 use crate::files::holders::Plan;
 use crate::files::{Role, StoredTree};
 use crate::spec::after::{After, On};
+use crate::{JobRecord, JobState};
 
 /// Marks a job in [`ParsedSpec::after`](crate::spec_input::ParsedSpec::after) that is awaited index by index, for which
 /// [`On`] has no variant. No id or name has a colon.
@@ -35,14 +35,17 @@ pub enum DependencyStatus {
 }
 
 impl JobRecord {
-    /// Whether this job resumes the other one or reads its outputs.
+    /// Whether this job resumes the other one, takes over its inputs, or reads its outputs.
     pub fn inherits_from(&self, after: &After) -> bool {
-        self.resumes(after) || self.input_from(after).is_some()
+        self.resumes(after) || self.takes_inputs_of(after) || self.input_from(after).is_some()
     }
 
     /// `other` is the record of the job that `after` names, or none if that job has ended and its record was
     /// garbage-collected.
     pub fn dependency_status(&self, after: &After, other: Option<&JobRecord>) -> DependencyStatus {
+        if let Some(status) = other.and_then(|other| self.status_whatever_its_end(after, other)) {
+            return status;
+        }
         let id = after.birth.id().short();
         let unmet = |why: String| DependencyStatus::Unmet(format!("never started: {why}"));
         let ended =
@@ -80,6 +83,19 @@ impl JobRecord {
         }
     }
 
+    /// The status of an entry for which the other job's own state does not decide.
+    fn status_whatever_its_end(&self, after: &After, other: &JobRecord) -> Option<DependencyStatus> {
+        if self.takes_inputs_of(after) {
+            return Some(DependencyStatus::Met);
+        }
+        if let Some((_, point)) = fork::parent_of(&self.spec)
+            && self.resumes(after)
+        {
+            return Some(fork::status(point, other));
+        }
+        self.repaired_array_status(after, other)
+    }
+
     /// Whether this entry still names the array, and not yet the job of it that this one waits for.
     pub fn seeks_counterpart_in(&self, after: &After) -> bool {
         self.array_of.is_some() && self.spec.options().after_each.contains(&after.birth)
@@ -88,7 +104,7 @@ impl JobRecord {
     /// Finds this job's counterpart in `array`. If that lacks the index, the job waits for all of it, as in Slurm.
     pub fn counterpart(&self, after: &After, array: &JobRecord) -> Option<Counterpart> {
         if !self.seeks_counterpart_in(after) {
-            return None;
+            return self.stand_in_for_counterpart(array).map(Counterpart::Opened);
         }
         let index = self.array_of?.index;
         let rank = array.spec.array.as_ref()?.rank(index)?;
@@ -108,11 +124,20 @@ impl JobRecord {
         Some(Counterpart::Known(DependencyStatus::Unmet(why)))
     }
 
+    /// The job that has replaced this one's counterpart, if that did not succeed.
+    fn stand_in_for_counterpart(&self, counterpart: &JobRecord) -> Option<Birth> {
+        if self.array_of.is_none() || counterpart.state == JobState::Succeeded {
+            return None;
+        }
+        stand_in::successor(counterpart)
+    }
+
     pub(crate) fn wait_for_counterpart(&mut self, which: u32, birth: &Birth) -> Result<(), Refused> {
         if self.state.is_final() {
             return Err(Refused::Final(self.state));
         }
-        if !self.waits_for().any(|(i, after)| i == which && self.seeks_counterpart_in(after)) {
+        // The jobs of an array wait for nothing but their counterparts.
+        if self.array_of.is_none() || self.waits_for().all(|(i, _)| i != which) {
             return Err(Refused::Stale(self.epoch));
         }
         Arc::make_mut(&mut self.spec).after[which as usize].birth = birth.clone();

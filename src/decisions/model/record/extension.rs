@@ -13,7 +13,7 @@ use super::array::ArrayChange;
 use super::files::{AssessedSnapshot, OutputsChange, Salvage, SmallLogs};
 use super::notification::{self, Notified};
 use super::retention::Retention;
-use super::{Change, Refused};
+use super::{Change, Refused, fork, stand_in};
 use crate::spec::{grace, origin};
 use crate::{AttemptSummary, JobRecord};
 
@@ -54,6 +54,15 @@ pub enum Amendment {
     Notified(String),
     /// This new job continues the ended one.
     ResumedAs(JobId),
+    /// As [`Self::ResumedAs`], for any job that stands for the ended one, and with its header.
+    #[doc(hidden)]
+    Successor(Box<crate::record::Birth>),
+    /// One of this array's jobs has a successor.
+    #[doc(hidden)]
+    HasStandIns,
+    /// This new job is a fork.
+    #[doc(hidden)]
+    Forked(JobId),
     /// A running attempt gets a longer grace period.
     ExtendGrace {
         /// The attempt's number.
@@ -161,6 +170,9 @@ impl JobRecord {
                 next.set_part(&Notified(occasion.clone()));
             }
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
+            Amendment::Successor(birth) => stand_in::note_successor(&mut next, birth),
+            Amendment::HasStandIns => stand_in::note_stand_ins(&mut next),
+            Amendment::Forked(job) => fork::note_fork(&mut next, *job),
             Amendment::ExtendGrace { epoch, grace } => next.extend_grace(*epoch, *grace)?,
             Amendment::NotePause(epoch, term) => next.note_pause(*epoch, *term)?,
             Amendment::GiveUp(epoch, at) => next.give_up(*epoch, *at)?,
@@ -200,6 +212,9 @@ impl JobRecord {
             }
             Amendment::Notified(occasion) => self.part::<Notified>().0 == *occasion,
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
+            Amendment::Successor(birth) => stand_in::successor(self).as_ref() == Some(&**birth),
+            Amendment::HasStandIns => stand_in::has_stand_ins(self),
+            Amendment::Forked(job) => fork::forks(self).contains(job),
             Amendment::ExtendGrace { epoch, grace } => {
                 self.epoch == *epoch && grace::extension(&self.spec) >= Some(*grace)
             }

@@ -14,7 +14,7 @@ use super::files::assessment::Saves;
 use super::{Checkpoint, NOTE_MAX};
 use crate::files::{CheckpointId, Role};
 use crate::spec::after::{After, On};
-use crate::spec::options::Resumed;
+use crate::spec::options::{ForkPoint, Resumed};
 use crate::spec::origin;
 use crate::{JobRecord, JobSpec};
 
@@ -41,6 +41,11 @@ pub fn spec_to_resume(old: &JobRecord, is_changed: bool) -> Result<JobSpec, Stri
     old.successor_spec(may_use_outputs && (is_changed || old.files.outputs().is_some()))
 }
 
+/// Whether the job has ended before it took over the files of the job that it was to continue.
+pub fn is_false_start(job: &JobRecord) -> bool {
+    job.state.is_final() && job.waits_for().any(|(_, after)| job.resumes(after))
+}
+
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct ResumedAs(Option<JobId>);
 
@@ -63,15 +68,36 @@ impl JobRecord {
     }
 
     fn successor_spec(&self, may_use_outputs: bool) -> Result<JobSpec, String> {
+        self.require_single()?;
+        if !self.state.is_final() {
+            let id = self.id().short();
+            return Err(format!(
+                "job {id} has not ended; wait for it, cancel it first, or branch it with `starling resume {id} --fork`"
+            ));
+        }
+        match self.lacks_checkpoint() {
+            Some(why) if !may_use_outputs => Err(why),
+            lack => Ok(self.continuing_spec(lack.is_some(), None)),
+        }
+    }
+
+    /// Fails unless the job has checkpoints of its own, and was submitted to run once.
+    pub(super) fn require_single(&self) -> Result<(), String> {
         let id = self.id().short();
         if self.array.is_some() {
-            return Err(format!("job {id} is an array; resume its jobs one by one, as {id}.INDEX"));
+            return Err(format!("job {id} is an array; name one of its jobs, as {id}.INDEX"));
         }
         if self.groups.is_some() || self.group_of.is_some() {
             return Err(format!(
                 "job {id} has groups, whose checkpoints cannot be resumed together; fetch them with `starling get --checkpoint`"
             ));
         }
+        self.require_submitted_job()
+    }
+
+    /// Fails for a record that only looks like a job.
+    pub(super) fn require_submitted_job(&self) -> Result<(), String> {
+        let id = self.id().short();
         if self.is_reservation() {
             return Err(format!("{id} is a reservation; make a new one with `starling reservation`"));
         }
@@ -80,24 +106,31 @@ impl JobRecord {
                 "job {id} is a replica of a service; change the service's file and apply it"
             ));
         }
-        if !self.state.is_final() {
-            return Err(format!("job {id} has not ended; wait for it, or cancel it first"));
-        }
-        let from_outputs = match self.lacks_checkpoint() {
-            Some(why) if !may_use_outputs => return Err(why),
-            lack => lack.is_some(),
-        };
-        let after = vec![After { birth: self.birth.clone(), on: On::Any }];
+        Ok(())
+    }
+
+    pub(super) fn continuing_spec(&self, from_outputs: bool, fork: Option<ForkPoint>) -> JobSpec {
+        let mut spec = self.spec_without_past(vec![After { birth: self.birth.clone(), on: On::Any }]);
+        let mut options = spec.options();
+        options.resumes =
+            Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new(), from_outputs, fork });
+        spec.set_options(&options);
+        spec
+    }
+
+    /// The job's spec with other dependencies, and without what concerns only this run of it.
+    pub(super) fn spec_without_past(&self, after: Vec<After>) -> JobSpec {
         let mut spec = JobSpec { after, hold: false, ..origin::untied(JobSpec::clone(&self.spec)) };
         spec.requirements.start_by = None;
         let mut options = spec.options();
         // The old job has already waited for its start time and its dependencies.
         options.start_after = None;
         options.after_each.clear();
-        options.resumes =
-            Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new(), from_outputs });
+        options.replaced_jobs.clear();
+        options.resumes = None;
+        options.reruns = None;
         spec.set_options(&options);
-        Ok(spec)
+        spec
     }
 
     /// Why a job that resumed this one would start from the beginning, if it would.
@@ -111,7 +144,7 @@ impl JobRecord {
         };
         (!has_one).then(|| {
             format!(
-                "job {} has no checkpoint to resume from; submit it again to start from the beginning",
+                "job {0} has no checkpoint to resume from; `starling rerun {0}` starts from the beginning",
                 self.id().short()
             )
         })
@@ -122,10 +155,17 @@ impl JobRecord {
         self.spec.options().resumes.is_some_and(|resumed| resumed.birth == after.birth)
     }
 
-    /// Lists the other job's checkpoints and outputs as those of an attempt 0, and keeps the outputs that it read.
+    /// Keeps the outputs that the other job read, and lists its checkpoints and outputs as those of an attempt 0. A fork
+    /// takes only one checkpoint, because the outputs may be newer than that. A rerun takes neither.
     pub(crate) fn take_progress(&mut self, from: &JobRecord) {
+        for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
+            self.share_tree(input.role, input);
+        }
+        let Some(resumed) = self.spec.options().resumes else { return };
         let mut checkpoints: Vec<_> = from.trusted_checkpoints().collect();
-        if checkpoints.is_empty() {
+        if let Some(fork) = resumed.fork {
+            checkpoints = from.files.checkpoints().filter(|(id, _)| *id == fork.checkpoint()).collect();
+        } else if checkpoints.is_empty() {
             checkpoints.extend(from.files.checkpoints().next_back());
         }
         for (sequence, (old, stored)) in (1..).zip(checkpoints.into_iter().rev()) {
@@ -135,17 +175,16 @@ impl JobRecord {
             self.files.checkpointing.newest = Some(id);
             self.files.checkpointing.ever_durable = true;
         }
-        self.checkpoint =
-            from.checkpoint.clone().map(|published| Checkpoint { epoch: Epoch(0), ..published });
-        if let Some(outputs) = from.files.outputs() {
-            self.share_tree(Role::Outputs(Epoch(0)), outputs);
+        if resumed.fork.is_none() {
+            self.checkpoint =
+                from.checkpoint.clone().map(|published| Checkpoint { epoch: Epoch(0), ..published });
+            if let Some(outputs) = from.files.outputs() {
+                self.share_tree(Role::Outputs(Epoch(0)), outputs);
+            }
+            self.inherit_outputs_history(from);
         }
-        self.inherit_outputs_history(from);
         self.inherit_remarks(from);
-        super::measured::metrics::inherit(self, from, None);
-        for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
-            self.share_tree(input.role, input);
-        }
+        super::measured::metrics::inherit(self, from, resumed.fork.and_then(|fork| fork.taken_at));
     }
 
     fn inherit_remarks(&mut self, from: &JobRecord) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{JobId, Span};
+use starling_base::{Epoch, JobId, Span, WallTime};
 
 use super::birth::Birth;
 use super::connect::JobPort;
@@ -50,9 +50,21 @@ pub struct JobOptions {
     /// The job waits for one with options, whose record an older peer could not read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_options: bool,
-    /// The ended job that this one continues.
+    /// The ended job that this one continues, or the job that it was forked from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resumes: Option<Resumed>,
+    /// The job that this one runs again from the beginning.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub reruns: Option<Rerun>,
+    /// For an array in `after`: how many of its unsuccessful jobs have successors, which are awaited in their place.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
+    pub replaced_jobs: BTreeMap<JobId, u32>,
+    /// The job waits for a fork or a rerun, whose record an older peer could not read.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub after_fork: bool,
     /// The job is cancelled when all of its GPUs have been idle for this long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_when_idle: Option<Span>,
@@ -143,6 +155,38 @@ pub struct Resumed {
     /// folder.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_outputs: bool,
+    /// The new job is a fork: it starts from one checkpoint, and does not stand for the old job, which may run on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(hidden)]
+    pub fork: Option<ForkPoint>,
+}
+
+/// Where a fork branches off from its parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForkPoint {
+    /// The parent's attempt that wrote the checkpoint.
+    pub epoch: Epoch,
+    /// The checkpoint's number within that attempt.
+    pub sequence: u64,
+    /// When the checkpoint was taken, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken_at: Option<WallTime>,
+}
+
+/// The job that a new one runs again from the beginning.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rerun {
+    /// The old job.
+    pub job: JobId,
+    /// The new job stands for the old one, which did not succeed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces: bool,
+    /// The jobs in `after` whose records hold the other jobs' files that this one reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inputs_from: Vec<JobId>,
+    /// As [`Resumed::source_tenants`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub source_tenants: BTreeMap<JobId, String>,
 }
 
 /// When a submitter is told. Both include a hold that nobody asked for.

@@ -133,6 +133,9 @@ fn keep_filled_in(old: JobSpec, new: &mut JobSpec) {
     let before = old.options();
     let mut options = new.options();
     options.resumes = before.resumes;
+    options.reruns = before.reruns;
+    options.replaced_jobs = before.replaced_jobs;
+    options.after_fork = before.after_fork;
     options.after_options = before.after_options;
     options.after_each = before.after_each;
     options.after_later_start = before.after_later_start;

@@ -14,7 +14,6 @@ pub const COMMANDS: AdviceTable = &[
     ("stop kill down terminate abort", "`starling cancel ID` stops a job"),
     ("delete del rm remove", "`starling cancel ID` stops a job, and `starling job rm ID` deletes it"),
     ("launch start create", "use `starling submit FILE`, or `starling run -- CMD`"),
-    ("restart retry rerun requeue resubmit", "`starling resume ID` continues an ended job"),
     ("hold", "use `starling job set ID --hold`"),
     ("edit patch update", "`starling job set` changes a job, and `starling resume` an ended one"),
     ("release", "use `starling job release ID`"),
@@ -46,7 +45,7 @@ pub const VERBS: AdviceTable = &[
 /// Other tools' flags, by the commands to which they apply.
 #[rustfmt::skip]
 pub const FLAGS: &[(&[&str], AdviceTable)] = &[
-    (&["run", "resume", "shell"], &[
+    (&["run", "resume", "rerun", "shell"], &[
         ("--time -t --timeout --time-limit", "the time limit is --max-runtime, as in --max-runtime 2h"),
         ("--mem -m", "use --memory, as in --memory 16G"),
         ("--gres -G --gpus-per-node --accelerators", "use --gpus, as in --gpus 2 or --gpus H100:2"),

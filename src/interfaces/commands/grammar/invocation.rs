@@ -37,9 +37,9 @@ pub enum Action {
     Agent(AgentArgs),
     /// Print the entry with which ssh and rsync reach JOB.starling
     SshConfig,
-    /// The job, and what changes.
+    /// `starling resume` or `rerun`: the job, and what changes.
     #[command(skip)]
-    Resume(String, RunArgs, RunFlags),
+    Resume(crate::jobs::resume::Order, RunArgs, RunFlags),
     Storage(StorageArgs),
     #[command(skip)]
     Run(RunArgs, RunFlags),
@@ -123,6 +123,7 @@ pub fn command_line() -> clap::Command {
         .mut_subcommand("job", JobVerb::add_to)
         .subcommand(shell_command())
         .subcommand(crate::jobs::resume::command())
+        .subcommand(crate::jobs::resume::rerun_command())
 }
 
 impl Invocation {
@@ -133,9 +134,9 @@ impl Invocation {
                 let (args, flags) = RunFlags::read(own)?;
                 if name == "run" { Action::Run(args, flags) } else { Action::Shell(args, flags) }
             }
-            Some(("resume", own)) => {
-                let (id, args, flags) = crate::jobs::resume::read(own)?;
-                Action::Resume(id, args, flags)
+            Some((name @ ("resume" | "rerun"), own)) => {
+                let (order, args, flags) = crate::jobs::resume::read(name, own)?;
+                Action::Resume(order, args, flags)
             }
             Some(("chaos", own)) => ChaosFlags::read(own)?,
             Some(("doctor", own)) if own.get_flag("run") || own.contains_id("probe") => {

@@ -4,7 +4,7 @@
 pub const COMMANDS: &[(&str, &[&str])] = &[
     (
         "Everyday commands",
-        &["run", "submit", "jobs", "logs", "why", "wait", "get", "cancel", "resume", "exec"],
+        &["run", "submit", "jobs", "logs", "why", "wait", "get", "cancel", "resume", "rerun", "exec"],
     ),
     ("More for jobs", &["watch", "move", "shell", "port-forward", "ssh", "ssh-config", "image", "slurm"]),
     ("Monitoring", &["top", "page", "usage", "events", "plan", "doctor"]),

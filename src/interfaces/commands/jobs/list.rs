@@ -187,7 +187,12 @@ pub async fn show(ctx: &CommandContext, id: &str) -> CommandResult {
         Ok(usage) => (usage, None),
         Err(error) => (None, Some(error)),
     };
-    let more = usage.as_ref().map(|usage| super::samples::text(ctx.style, usage)).unwrap_or_default();
+    let mut more = usage.as_ref().map(|usage| super::samples::text(ctx.style, usage)).unwrap_or_default();
+    if !ctx.json
+        && let Some(hint) = Box::pin(super::resume::dependents::hint(ctx, &job)).await
+    {
+        more += &format!("\n{}", hanging("", &hint));
+    }
     let why = if ctx.json { None } else { super::why::if_held_up(ctx, &job).await };
     Ok(Reply::new(
         &super::samples::SampledJob { job: &job, usage, usage_error },
@@ -258,6 +263,12 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
     rows.extend(options.connect.iter().map(|(entry, to)| ("connect", plain(&format!("{entry} to {to}")))));
     rows.extend(job.resumes.map(|earlier| ("resumes", format!("job {}", earlier.short()))));
     rows.extend(job.resumed_as.map(|next| ("resumed as", format!("job {}", next.short()))));
+    rows.extend(job.rerun_of.map(|earlier| ("rerun of", format!("job {}", earlier.short()))));
+    rows.extend(job.forked_from.zip(job.forked_at.as_deref()).map(|(parent, checkpoint)| {
+        ("forked from", format!("job {} at its checkpoint {}", parent.short(), plain(checkpoint)))
+    }));
+    let forks: Vec<String> = job.forks.iter().map(|fork| fork.short()).collect();
+    rows.extend((!forks.is_empty()).then(|| ("forks", forks.join(", "))));
     rows.extend(job.spec.as_ref().and_then(|spec| spec.pinned_image()).map(|image| ("image", plain(&image))));
     rows.extend(job.spec.as_ref().and_then(|spec| spec.requirements.replica.as_ref()).map(|of| {
         (

@@ -23,6 +23,12 @@ pub fn hint(job: &JobDetails) -> Option<String> {
     if job.suggests_resume() {
         return Some(checkpoint_hint(job));
     }
+    if job.done && job.resumed_as.is_none() && job.array.as_ref().is_some_and(|array| array.failed > 0) {
+        let id = job.id.short();
+        return Some(format!(
+            "continue its failed jobs with: starling resume {id}, or start them afresh with: starling rerun {id} --failed"
+        ));
+    }
     if job.state != JobState::Failed || job.attempts.is_empty() {
         return None;
     }

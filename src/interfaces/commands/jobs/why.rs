@@ -21,13 +21,17 @@ const LINE_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
 /// `starling why ID`
 pub async fn why(ctx: &CommandContext, id: &str) -> CommandResult {
     let mut why: WhyDetails = ctx.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
+    let mut hint = None;
     if why.state.is_some_and(|state| state.is_final()) {
         let latest = names::latest(ctx, id).await?;
-        if latest.resumes.is_some() {
+        if latest.replaces.or(latest.resumes).is_some() {
             why = ctx.client.get(&format!("/v1/jobs/{}/why", latest.id)).await?;
         }
+        hint = Box::pin(super::resume::dependents::hint(ctx, &latest)).await;
     }
-    Ok(Reply::new(&why, why_text(ctx, &why, 0)))
+    let mut text = why_text(ctx, &why, 0);
+    text.extend(hint.map(|hint| hanging("", &hint)));
+    Ok(Reply::new(&why, text))
 }
 
 /// The explanation, if it comes soon.

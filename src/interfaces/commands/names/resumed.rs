@@ -23,7 +23,7 @@ pub async fn follow(ctx: &CommandContext, mut job: JobDetails) -> Result<JobDeta
         let Some(next) = job.resumed_as else { break };
         let next: JobDetails = ctx.client.get(&format!("/v1/jobs/{next}")).await?;
         // A successor that ended before it took over any files does not count.
-        if next.done && next.after.iter().any(|after| !after.met) {
+        if next.resumes.is_some() && next.done && next.after.iter().any(|after| !after.met) {
             break;
         }
         job = next;

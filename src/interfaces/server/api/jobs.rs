@@ -12,10 +12,13 @@
 
 pub(crate) mod causes;
 pub(crate) mod edit;
+pub(crate) mod fork;
 pub(crate) mod list;
 pub(crate) mod list_reasons;
 pub(crate) mod missing_inputs;
 pub(crate) mod operator;
+pub(crate) mod repair;
+pub(crate) mod rerun;
 pub(crate) mod resume;
 pub(crate) mod retention;
 pub(crate) mod unreachable;
@@ -32,10 +35,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, WallTime};
 use starling_client::documents::*;
+use starling_model::cause::Explanation;
 use starling_model::files::staging::Staging;
 use starling_model::mesh::feature::Feature;
 use starling_model::record::dependency::EACH;
 use starling_model::record::files::SmallLogs;
+use starling_model::record::stand_in::has_stand_ins;
 use starling_model::report::gpu_memory;
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptView, ClientError, Look};
@@ -45,12 +50,12 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use self::why::{QUEUE_ANSWERS_WITHIN, of_job};
 use super::files::{upload, whole};
 use super::peers::inspect::report_of;
-use super::record::{grace, last_known, listing, resolve};
+use super::record::{grace, last_known, listing, resolve, stand_ins};
 use super::request::input::{self, BoundedBody, NoBody, PathSegment, Q};
 use super::request::limits::{Caller, MoreTime, caller_name};
 use super::spec::input_rights::{self, Origin};
 use super::spec::lookups::SubmitLookups;
-use super::spec::{copy_cost, job_inputs, local_volumes};
+use super::spec::{copy_cost, job_inputs, local_volumes, repaired_arrays};
 use super::streams::connect;
 use super::users::entitled;
 use super::{Api, ApiError, ApiResult, images};
@@ -118,6 +123,7 @@ pub(super) async fn read_submission(
             spec.set_options(&options);
         } else {
             job_inputs::wait_for(api, &mut spec, &parent, on);
+            Box::pin(repaired_arrays::wait_for_stand_ins(api, &mut spec, &parent, on)).await?;
         }
     }
     lookups.resolve(api, &mut spec, origin).await?;
@@ -330,6 +336,12 @@ pub async fn why(State(api): State<Api>, id: PathSegment) -> ApiResult<Json<WhyD
     let job = resolve::resolve(&api, &id.0).await?;
     let record = read_record(&api, job).await?;
     let mut document = of_job(&api, &record).await?;
+    if record.state.is_final() && has_stand_ins(&record) {
+        let counted = stand_ins::counted(&api, &record).await?;
+        document.state = Some(counted.state);
+        document.summary = format!("{}: {}", counted.state.as_str(), counted.reason);
+        document.cause = Explanation::of_record(&counted);
+    }
     if let Some(staging) = attempt_staging(&api, &record).await {
         causes::note_staging(&record, &staging, &mut document);
         document.staging = Some(staging);
@@ -346,10 +358,12 @@ pub async fn cancel(
 ) -> ApiResult<Json<CancelDocument>> {
     let job = resolve::resolve_for_cancel(&api, &id.0).await?;
     let by = caller_name(caller);
-    match api.call(ClientRequest::Cancel { job, by }).await? {
-        ClientResponse::Cancelled { state } => Ok(Json(CancelDocument { id: job, state })),
-        _ => Err(ApiError::Internal("cancel")),
-    }
+    let ClientResponse::Cancelled { state } = api.call(ClientRequest::Cancel { job, by: by.clone() }).await?
+    else {
+        return Err(ApiError::Internal("cancel"));
+    };
+    let state = Box::pin(repair::cancel_stand_ins(&api, job, &by)).await?.unwrap_or(state);
+    Ok(Json(CancelDocument { id: job, state }))
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -39,7 +39,7 @@ use self::parameters::*;
 use self::shapes::{MakeSchema, binary, either, event_stream, object, of, submission, submissions, text};
 use super::backup::{self, bucket, exposure, restore, save};
 use super::files::{download, live, storage, transfers, unsynced, upload};
-use super::jobs::{self, edit, list, operator, resume, retention, wait, why};
+use super::jobs::{self, edit, fork, list, operator, repair, rerun, resume, retention, wait, why};
 use super::mesh::{self, endpoints, join, membership, trust};
 use super::monitoring::{doctor, events, history, incidents, metrics, samples, trace};
 use super::peers::inspect;
@@ -201,6 +201,12 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 of::<JobDetails>).audited("job.unkeep"),
     route!("POST" "/v1/jobs/{id}/resume" Use "Continue an ended job from its checkpoint or outputs, as a new job" &[], JSON, post(resume::resume),
         takes of::<ResumeRequest>, gives 201 of::<SubmitDocument>; fails 422).audited("job.resume"),
+    route!("POST" "/v1/jobs/{id}/fork" Use "Start a new job from a checkpoint of a running or ended one" FORK, JSON, post(fork::fork),
+        takes of::<ResumeRequest>, gives 201 of::<SubmitDocument>; fails 422).audited("job.fork"),
+    route!("POST" "/v1/jobs/{id}/rerun" Use "Run a job again from the beginning, with the same code and inputs" &[], JSON, post(rerun::rerun),
+        takes of::<ResumeRequest>, gives 201 of::<SubmitDocument>; fails 422).audited("job.rerun"),
+    route!("POST" "/v1/jobs/{id}/repair" Use "Resume or rerun the failed jobs of an array" REPAIR, JSON, post(repair::repair),
+        takes of::<ResumeRequest>, gives 200 of::<RepairDocument>; fails 422).audited("job.repair"),
     route!("POST" "/v1/jobs/{id}/move" Use "Stop a job gracefully and restart it on another cluster" &[], JSON, post(operator::move_job),
         takes of::<operator::MoveBody>, gives 200 of::<JobDetails>).audited("job.move"),
     route!("POST" "/v1/jobs/{id}/confirm-lost" Administer "Confirm that an attempt on an unreachable cluster has stopped" &[], JSON, post(operator::confirm_lost),

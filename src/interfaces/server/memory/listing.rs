@@ -123,6 +123,7 @@ async fn query(api: &Api, filter: JobFilter) -> Result<Listing, ApiError> {
         unanswered.sort();
         unanswered.dedup();
     }
+    crate::api::record::stand_ins::apply_to_list(api, &filter, &mut jobs).await;
     let took = asked_at.elapsed();
     crate::api::jobs::list_reasons::explain(api, &mut jobs).await;
     // Listing gets a tenth of the peer's time at most. Time spent waiting for a silent peer costs little.

@@ -4,32 +4,34 @@ use maud::{Markup, html};
 use serde_json::json;
 use starling_client::documents::{JobDetails, WhyDetails};
 use starling_model::record::resume::{is_from_outputs, spec_to_resume};
-use starling_model::spec_input::render_spec;
-use starling_model::{JobRecord, JobSpec, JobState};
+use starling_model::{JobRecord, JobState};
 use starling_server::api::Api;
 
-use super::file::{afresh, with_indices};
-use crate::html::{self, cut};
+use crate::html::cut;
 
-fn rerun(spec: &JobSpec, label: &str, risk: &str) -> Markup {
+/// A button that runs a job again from the beginning.
+fn rerun(job: &JobDetails) -> Markup {
+    let risk = if job.state == JobState::Succeeded {
+        "This submits a new job with the same code and inputs. The ended job is not changed."
+    } else {
+        "This submits a new job with the same code and inputs, which starts from the beginning and stands for this one."
+    };
     html! {
-        button type="button" data-act="POST /v1/jobs" data-goto="/jobs/" data-body=(html::json(&json!({ "spec": render_spec(spec) })))
-            data-ask={ "Run " (cut(&spec.name, 40)) " again?" } data-risk=(risk) data-done="This is the new job." { (label) }
+        button type="button" data-act={ "POST /v1/jobs/" (job.id) "/rerun" } data-goto="/jobs/" data-body="{}"
+            data-ask={ "Run " (cut(&job.name, 40)) " again?" } data-risk=(risk) data-done="This is the new job." { "Run again…" }
     }
 }
 
-/// A button that submits an array again with only these ascending indices, if one array can name them.
-pub(super) fn rerun_indices(api: &Api, array: &JobRecord, indices: &[u32], label: &str) -> Markup {
-    let Some(spec) = with_indices(array, indices) else { return Markup::default() };
-    if api.require_control_of(array).is_err() {
-        return Markup::default();
+/// A button that runs the failed jobs of an array again, each in its place.
+pub(super) fn rerun_failed(api: &Api, array: &JobRecord) -> Markup {
+    html! {
+        @if api.require_control_of(array).is_ok() {
+            button type="button" data-act={ "POST /v1/jobs/" (array.id()) "/repair?afresh=true" } data-body="{}"
+                data-ask={ "Run the failed jobs of " (cut(&array.spec.name, 40)) " again?" }
+                data-risk="Each starts from the beginning, and takes the place of the failed job in this array. If there are hundreds, you may have to repeat this."
+                { "Run the failed jobs again…" }
+        }
     }
-    let risk = format!(
-        "This submits a new array with the indices {}. Its jobs see STARLING_ARRAY_COUNT={}, so do not use this if they divide their work by that number.",
-        cut(&indices.iter().map(u32::to_string).collect::<Vec<_>>().join(", "), 200),
-        indices.len()
-    );
-    rerun(&spec, label, &risk)
 }
 
 /// A button that continues an ended job, if it has left a checkpoint or outputs.
@@ -76,12 +78,10 @@ pub(super) fn actions(
     html! {
         @if job.done && controls {
             @if job.resumed_as.is_none() { (resume(record, job)) }
-            @if let Some(of) = &job.array_of {
-                @if let Some(array) = array { (rerun_indices(api, array, &[of.index], "Run again…")) (edit) }
             // A group or a replica cannot run by itself.
-            } @else if job.group_of.is_none() && job.service.is_none() && job.reserve.is_none() {
-                (rerun(&afresh(record), "Run again…", "This submits a new job with the same job file and code. The ended job is not changed."))
-                (edit)
+            @if job.group_of.is_none() && job.service.is_none() && job.reserve.is_none() {
+                @if job.resumed_as.is_none() || job.state == JobState::Succeeded { (rerun(job)) }
+                @if job.array_of.is_none() || array.is_some() { (edit) }
             }
         // A cluster's administrator may cancel every job that it sees.
         } @else if !job.done && (controls || api.own_cluster().is_some()) {

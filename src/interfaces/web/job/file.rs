@@ -40,7 +40,8 @@ pub(super) fn shell_word(text: &str) -> String {
 /// What to submit so that a job starts from the beginning.
 pub(crate) fn afresh(record: &JobRecord) -> JobSpec {
     let mut spec = record.spec.as_submitted();
-    spec.after.retain(|after| !record.resumes(after));
+    let inputs_from = spec.options().reruns.map(|rerun| rerun.inputs_from).unwrap_or_default();
+    spec.after.retain(|after| !record.resumes(after) && !inputs_from.contains(&after.birth.id()));
     spec
 }
 

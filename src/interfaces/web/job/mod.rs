@@ -218,8 +218,14 @@ fn heading(
                 p { "This job is replica " (of.number) " of the service " (super::services::link(&of.service)) ", at revision " (of.revision) "." }
             }
             @if let Some(why) = &job.result_problem { p.late { "The result is incomplete: " (why) } }
-            @for (words, other) in [("This is a group of the job ", job.group_of), ("This job continues ", job.resumes), ("This job was resumed as ", job.resumed_as)] {
+            @for (words, other) in [("This is a group of the job ", job.group_of), ("This job continues ", job.resumes), ("This job was resumed as ", job.resumed_as), ("This job is a rerun of ", job.rerun_of)] {
                 @if let Some(other) = other { p { (words) a.id href={ "/jobs/" (other) } { (other.short()) } "." } }
+            }
+            @if let Some((parent, checkpoint)) = job.forked_from.zip(job.forked_at.as_ref()) {
+                p { "This job was forked from " (html::job_link(parent)) " at its checkpoint " (checkpoint) "." }
+            }
+            @if !job.forks.is_empty() {
+                p { "Forks of this job: " @for (n, fork) in job.forks.iter().enumerate() { @if n > 0 { ", " } (html::job_link(*fork)) } "." }
             }
             @if let Some(command) = command {
                 pre.command data-key="command" role="group" aria-label="Command" { (cut(command.trim(), COMMAND_CHARS_MAX)) }

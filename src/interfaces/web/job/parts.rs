@@ -65,7 +65,6 @@ pub(super) async fn of_array(
     let (table, charts, has_all) = compared(api, "Index", &shown, sweep, Some(sorting)).await;
     let in_state =
         |state: JobState| all.iter().filter(move |(_, job)| job.state == state).map(|(index, _)| *index);
-    let failed: Vec<u32> = in_state(JobState::Failed).collect();
     let unlisted = u64::from(array.size).saturating_sub(all.len() as u64);
     let body = html! {
         nav.tabs aria-label="Filter by state" {
@@ -75,9 +74,7 @@ pub(super) async fn of_array(
                     (html::state(state.as_str())) " " b { (in_state(state).count()) }
                 }
             }
-            @if record.state.is_final() && failed.len() == array.failed as usize {
-                (actions::rerun_indices(api, record, &failed, "Run the failed jobs again…"))
-            }
+            @if array.failed > 0 { (actions::rerun_failed(api, record)) }
         }
         (table)
         (html::pages(query.page, CURVES_MAX, found.len(), |page| link(query.state, &query.sort, &page.to_string())))

@@ -14,7 +14,7 @@ use starling_model::record::dependency::{Counterpart, DependencyStatus};
 use starling_model::record::extension::Amendment;
 use starling_model::record::files::ResultStatus;
 use starling_model::record::local_volumes::{self, VolumeAffinity};
-use starling_model::record::{CancelIntent, Change, trace};
+use starling_model::record::{CancelIntent, Change, fork, trace};
 use starling_model::spec::after::On;
 use starling_model::spec::origin;
 use starling_model::{JobRecord, JobState};
@@ -109,8 +109,7 @@ impl Coordinator {
         self.arrays.after.insert(job, (next, every));
         for (which, after) in record.waits_for() {
             let purpose = Purpose::After { job, which };
-            let task =
-                if record.resumes(after) { Task::Amend(Amendment::ResumedAs(job)) } else { Task::Read };
+            let task = if record.resumes(after) { Task::Amend(fork::link(record)) } else { Task::Read };
             cx.propose_in_order(&after.birth, task, purpose);
         }
         self.drive_at(job, next);
@@ -132,8 +131,8 @@ impl Coordinator {
             OpResult::Forgotten => None,
             _ => return,
         };
-        if other.as_ref().is_some_and(|other| other.array.is_some() && other.birth != after.birth) {
-            // Since this read began, the job has come to wait for only one job of that array.
+        if other.as_ref().is_some_and(|other| other.group_of.is_none() && other.birth != after.birth) {
+            // Since this read began, the job has come to wait for one job of that array, or for a stand-in.
             return;
         }
         let mut status = match other.as_ref().and_then(|array| record.counterpart(after, array)) {

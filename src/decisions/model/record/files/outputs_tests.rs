@@ -120,7 +120,8 @@ fn a_job_that_continues_from_outputs_gets_its_kept_folders_or_waits_for_them() {
 
     let mut options = job.0.spec.options();
     let birth = job.0.birth.clone();
-    options.resumes = Some(Resumed { birth, source_tenants: Default::default(), from_outputs: true });
+    options.resumes =
+        Some(Resumed { birth, source_tenants: Default::default(), from_outputs: true, fork: None });
     Arc::make_mut(&mut job.0.spec).set_options(&options);
     assert_eq!((next(&job), job.0.checkpoint_wait(&view(Alive))), ((1, true), None));
 }

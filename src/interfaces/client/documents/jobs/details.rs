@@ -13,6 +13,7 @@ use starling_model::record::files::ResultStatus;
 use starling_model::record::leases::pause;
 use starling_model::record::measured::{cost, metrics};
 use starling_model::record::retention::Retention;
+use starling_model::record::{fork, stand_in};
 use starling_model::report::{Liveness, View};
 use starling_model::spec::files::Tree;
 use starling_model::spec::options::JobOptions;
@@ -42,9 +43,28 @@ pub struct JobDetails {
     /// The ended job that this one continues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumes: Option<JobId>,
-    /// The job that continues this one.
+    /// The job that stands for this one, because it continues it or runs it again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_as: Option<JobId>,
+    /// The ended job for which this one stands, because it resumes that job or runs it again. In the list of an array's
+    /// jobs, it is the array's own job with this index.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<JobId>,
+    /// The job that this one runs again from the beginning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rerun_of: Option<JobId>,
+    /// The job from whose checkpoint this one branches off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forked_from: Option<JobId>,
+    /// That job's name for the checkpoint, such as `1.3`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forked_at: Option<String>,
+    /// The newest 32 jobs that branch off from this one, the oldest of them first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forks: Vec<JobId>,
+    /// True for an array if one of its jobs was resumed or run again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_stand_ins: bool,
     /// When the job and its files are deleted, in milliseconds since 1970. It is absent while the job has not ended or is
     /// kept. The same holds for the array or job with groups that it is a part of, and lists omit it for such a part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -133,7 +153,11 @@ impl JobDetails {
             Some(ResultStatus::Complete) => (Some(ResultState::Complete), None),
             Some(ResultStatus::Incomplete(why)) => (Some(ResultState::Incomplete), Some(why)),
         };
-        let resumes = record.spec.options().resumes.map(|resumed| resumed.birth.id());
+        let JobOptions { resumes, reruns, .. } = record.spec.options();
+        let resumes = resumes.filter(|resumed| resumed.fork.is_none()).map(|resumed| resumed.birth.id());
+        // The parts of a job share its spec.
+        let rerun_of = if record.parent().is_none() { reruns.map(|rerun| rerun.job) } else { None };
+        let forked = fork::parent_of(&record.spec);
         // The record keeps them in `env`, where they would look like one of the user's variables.
         let options = job.spec.as_ref().and_then(|spec| reserved::OPTIONS.get(&spec.env));
         if let Some(spec) = &mut job.spec {
@@ -179,6 +203,12 @@ impl JobDetails {
             result_remarks: record.result_remarks(),
             resumes,
             resumed_as,
+            replaces: stand_in::replaced_by(record),
+            rerun_of,
+            forked_from: forked.map(|(parent, _)| parent),
+            forked_at: forked.map(|(_, point)| point.checkpoint().to_string()),
+            forks: fork::forks(record),
+            has_stand_ins: stand_in::has_stand_ins(record),
             expires_at_ms: None,
             kept,
         }

@@ -6,6 +6,7 @@ mod details;
 mod edit;
 mod names;
 mod outputs;
+mod repair;
 mod submit;
 mod why;
 
@@ -14,6 +15,7 @@ pub use details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeReq
 pub use edit::{EditRequest, EditedJob};
 pub use names::ResolvedDetails;
 pub use outputs::lost_outputs_remedy;
+pub use repair::{RepairDocument, RepairRefusal, RepairedJob};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, JobId, PeerName, WallTime};

@@ -9,7 +9,9 @@ pub const NOTES: &[(&str, &str)] = &[
         with --json."),
     ("resume", "Settings that you do not give stay as they were; the defaults of `run` do not apply. --env and --secret \
         add to the job's own, and every other flag replaces its setting. A job without a checkpoint starts with its \
-        outputs in the working folder."),
+        outputs in the working folder. For an array, it resumes the failed jobs."),
+    ("rerun", "The flags change the job as they do for `resume`. The new job gets no checkpoint and no outputs. It \
+        stands for the old job only if that has failed or was cancelled."),
     ("completions", "In bash, zsh and fish, it also completes the names of jobs and clusters, for which it waits \
         up to 3 s for a peer."),
     ("submit", "Several files are submitted in no particular order and cannot share a --key, and --wait then \

@@ -12,6 +12,7 @@ const MARK: &str =
 /// Commands that share most arguments with another, which are not repeated.
 const LIKE: &[(&str, &str)] = &[
     ("resume", "run"),
+    ("rerun", "run"),
     ("shell", "run"),
     ("job list", "jobs"),
     ("user set", "user add"),

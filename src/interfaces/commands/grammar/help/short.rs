@@ -15,13 +15,23 @@ Usage: starling run [OPTIONS] -- CMD...
 ";
 
 const RESUME: &str = "\
-Continue an ended job from its checkpoint, or else from its outputs. What you
-do not name stays as it was.
+Continue an ended job from its checkpoint, or else from its outputs.
 
 Usage: starling resume [OPTIONS] ID [-- CMD...]
 
       --workdir DIR       Upload this folder in place of the job's code
       --checkpoint PATH   Folder with its progress, if it has no checkpoint yet
+      --fork              Branch off a new job, and leave this one as it is
+";
+
+const RERUN: &str = "\
+Run a job again from the beginning, with the same code and inputs.
+
+Usage: starling rerun [OPTIONS] ID [-- CMD...]
+
+      --workdir DIR       Upload this folder in place of the job's code
+      --failed            For an array: only its failed jobs
+      --dependents        Also bring back the jobs that were cancelled for it
 ";
 
 const SHARED: &str = "      --gpus N            GPUs per node, such as 2, H100:2 or 0.25
@@ -38,9 +48,10 @@ const SHARED: &str = "      --gpus N            GPUs per node, such as 2, H100:2
       --help              Show all flags, and more examples
 ";
 
-const PAGES: [(&str, &str, &str); 2] = [
+const PAGES: [(&str, &str, &str); 3] = [
     ("run", RUN, "starling run --gpus 1 --checkpoint ./results -f -- python train.py"),
     ("resume", RESUME, "starling resume train --gpus 2 -e BATCH=16"),
+    ("rerun", RERUN, "starling rerun train -e LR=1e-4"),
 ];
 
 /// clap has one text for both flags, so the short one is set only if the line has `-h`.

@@ -1,4 +1,4 @@
-//! The flags of `starling resume`, which are those of `run`, and the changes that they ask for.
+//! The flags of `starling resume` and `rerun`, which are those of `run`, and the changes that they ask for.
 
 use std::path::Path;
 
@@ -11,28 +11,24 @@ use starling_os::say;
 
 use crate::args::{RunArgs, RunFlags};
 use crate::spec::{named_files, run_document, shell_script};
-use crate::{CommandContext, Failure};
+use crate::{CommandContext, Failure, plain};
 
 /// The flags of `run` that do not apply, and why.
 const REFUSED: [(&str, &str); 8] = [
     ("tenant", "a job's files stay with its tenant"),
     ("region", "a job's regions decide where its files are stored; --cluster chooses where it runs"),
-    ("array", "an array's jobs are resumed one by one, as ID.INDEX"),
+    ("array", "name one job as ID.INDEX, or all failed ones with --failed"),
     ("no_upload", "the job keeps its code unless you give --workdir"),
     ("hold", "the new job must take over the old one's files at once"),
-    ("after", "the new job must take over the old one's files at once"),
-    ("key", "repeating the command already returns the same job"),
+    ("after", "the new job keeps the dependencies of the old one"),
+    ("key", "a job that stands for an ended one is made only once anyway"),
     ("dry_run", "`starling job show ID` shows the job that it starts from"),
 ];
 
 /// The flags that mean something else than for `run`.
-const REWORDED: [(&str, &str); 4] = [
+const REWORDED: [(&str, &str); 3] = [
     ("name", "New name of the job"),
     ("workdir", "Upload this folder in place of the job's code"),
-    (
-        "checkpoint",
-        "For a job that has no checkpoint yet: the folder that it saves to, such as ./results (repeatable)",
-    ),
     ("command", "A new command and its arguments"),
 ];
 
@@ -41,29 +37,88 @@ struct Job {
     /// Job id (at least its first 4 characters) or job name; ID.INDEX for a job of an array
     #[arg(value_name = "ID", required_unless_present = "command")]
     id: Option<String>,
+    /// For an array: only its failed jobs, each of which keeps its place in the array
+    #[arg(long)]
+    failed: bool,
+    /// Also bring back your jobs that were cancelled because this one did not succeed
+    #[arg(long)]
+    dependents: bool,
 }
 
-pub fn command() -> Command {
-    let command = RunFlags::add_to(RunArgs::augment_args(Job::augment_args(Command::new("resume"))))
-        .about("Continue an ended job, with other settings or code if you like")
-        .override_usage("starling resume [OPTIONS] <ID> [-- <CMD>...]")
+#[derive(Args)]
+struct Fork {
+    /// Branch off a new job, and leave this one as it is; ID@1.3 names an older checkpoint
+    #[arg(long, conflicts_with_all = ["failed", "dependents"])]
+    fork: bool,
+}
+
+/// How the new job relates to the old one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Mode {
+    Resume,
+    Rerun,
+    /// From this checkpoint, or else from the newest.
+    Fork(Option<String>),
+}
+
+/// The job that `resume` or `rerun` names, and what is to be made from it.
+#[derive(Debug, Clone)]
+pub struct Order {
+    pub id: String,
+    pub mode: Mode,
+    pub failed: bool,
+    pub dependents: bool,
+}
+
+fn with_flags_of_run(command: Command) -> Command {
+    let command = RunFlags::add_to(RunArgs::augment_args(Job::augment_args(command)))
         .mut_arg("command", |arg| arg.required(false));
     let command =
         REWORDED.iter().fold(command, |command, (id, help)| command.mut_arg(id, |arg| arg.help(*help)));
     REFUSED.iter().fold(command, |command, (id, _)| command.mut_arg(id, |arg| arg.hide(true)))
 }
 
-/// Reads the matches of [`command`]: the job to resume, and the flags that change it.
-pub fn read(matches: &ArgMatches) -> Result<(String, RunArgs, RunFlags), Error> {
+pub fn command() -> Command {
+    let checkpoint =
+        "For a job that has no checkpoint yet: the folder that it saves to, such as ./results (repeatable)";
+    with_flags_of_run(Fork::augment_args(Command::new("resume")))
+        .about("Continue an ended job, with other settings or code if you like")
+        .override_usage("starling resume [OPTIONS] <ID> [-- <CMD>...]")
+        .mut_arg("checkpoint", |arg| arg.help(checkpoint))
+}
+
+pub fn rerun_command() -> Command {
+    with_flags_of_run(Command::new("rerun"))
+        .about("Run a job again from the beginning, with the same code and inputs")
+        .override_usage("starling rerun [OPTIONS] <ID> [-- <CMD>...]")
+}
+
+/// Reads the matches of the command with this name: what to make from which job, and the flags that change it.
+pub fn read(name: &str, matches: &ArgMatches) -> Result<(Order, RunArgs, RunFlags), Error> {
+    let refusal = |text: String| Error::raw(ErrorKind::ValueValidation, text + "\n");
     let is_given = |id: &str| matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
     if let Some((id, why)) = REFUSED.iter().find(|(id, _)| is_given(id)) {
-        let text = format!("resume takes no --{}: {why}\n", id.replace('_', "-"));
-        return Err(Error::raw(ErrorKind::ValueValidation, text));
+        return Err(refusal(format!("{name} takes no --{}: {why}", id.replace('_', "-"))));
     }
     let (mut args, flags) = RunFlags::read(matches)?;
     // Programs write `resume -- ID`.
-    let id = matches.get_one::<String>("id").cloned().or_else(|| args.command.drain(..1).next());
-    Ok((id.unwrap_or_default(), args, flags))
+    let text = matches.get_one::<String>("id").cloned().or_else(|| args.command.drain(..1).next());
+    let text = text.unwrap_or_default();
+    let (id, checkpoint) = text.split_once('@').map_or((&*text, None), |(id, name)| (id, Some(name)));
+    let mode = if name == "resume" && matches.get_flag("fork") {
+        Mode::Fork(checkpoint.filter(|name| *name != "latest").map(str::to_owned))
+    } else if checkpoint.is_some() {
+        let text = plain(&text);
+        return Err(refusal(format!(
+            "only a fork starts from a chosen checkpoint: starling resume {text} --fork"
+        )));
+    } else if name == "resume" {
+        Mode::Resume
+    } else {
+        Mode::Rerun
+    };
+    let failed = matches.get_flag("failed");
+    Ok((Order { id: id.to_owned(), mode, failed, dependents: matches.get_flag("dependents") }, args, flags))
 }
 
 /// The request for the changes that the flags ask for. The caller adds any uploaded code.
@@ -143,7 +198,8 @@ mod tests {
 
     fn asked(line: &str) -> Result<(String, Value), String> {
         let parsed = crate::grammar::parse(["starling", "resume"].into_iter().chain(line.split(' ')));
-        let Action::Resume(id, args, flags) = parsed.map_err(|error| error.to_string())?.action else {
+        let Action::Resume(Order { id, .. }, args, flags) = parsed.map_err(|error| error.to_string())?.action
+        else {
             panic!("{line}")
         };
         let old = starling_model::spec_input::parse_spec(b"run: x\nsecrets: [A]").expect("a job").spec;
@@ -154,6 +210,7 @@ mod tests {
     fn only_the_given_flags_are_sent() {
         for (line, wanted) in [
             ("train", json!({})),
+            ("train@1.3 --fork", json!({})),
             ("--retries 1 --memory 1G -- train", json!({ "retries": 1, "memory": "1G" })),
             ("-- train a b", json!({ "changes": { "run": ["a", "b"] } })),
             ("train --secret B -- a", json!({ "changes": { "run": ["a"], "secrets": ["A", "B"] } })),
@@ -168,6 +225,8 @@ mod tests {
             ("train --dry-run", "takes no --dry-run"),
             ("train --checkpoint-every 1m", "needs"),
             ("--wait", "<ID>"),
+            ("train@1.3", "starling resume train@1.3 --fork"),
+            ("train --fork --dependents", "cannot be used with"),
         ] {
             assert!(asked(line).is_err_and(|said| said.contains(part)), "{line}: {:?}", asked(line));
         }

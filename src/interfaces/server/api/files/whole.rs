@@ -3,9 +3,10 @@
 use starling_base::CompactSort;
 use starling_client::documents::{JobDetails, OutputsState, ResultState};
 use starling_model::{JobRecord, JobState};
-use starling_protocol::api::{ClientError, JobFilter};
+use starling_protocol::api::ClientError;
 
 use crate::api::record::resolve;
+use crate::api::record::stand_ins::{ArrayJobs, take_state};
 use crate::api::{Api, ApiError, ApiResult};
 
 /// How many parts have their warnings repeated. `NAMED_MAX` further parts with warnings are only named.
@@ -16,9 +17,10 @@ const UNREAD: &str = "the records of its parts could not be read, and may have w
 /// The document of a job that is shown alone. The result of an array or a job with groups is that of its jobs.
 pub async fn shown(api: &Api, record: &JobRecord) -> JobDetails {
     let mut job = api.job_document(record, true);
-    if job.done && record.children() > 0 {
+    if (job.done || job.has_stand_ins) && record.children() > 0 {
         match Box::pin(awaited(api, record)).await {
             Ok(whole) => {
+                take_state(&mut job, &whole);
                 job.result = whole.result;
                 job.result_problem = whole.result_problem;
                 job.result_remarks = whole.result_remarks;
@@ -39,19 +41,23 @@ pub async fn shown(api: &Api, record: &JobRecord) -> JobDetails {
 /// The document that `wait` answers with. An ended array or job with groups is copying for as long as one of its jobs is.
 pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDetails> {
     let mut job = api.job_document(record, true);
-    if !job.done || record.children() == 0 {
+    if !(job.done || job.has_stand_ins) || record.children() == 0 {
         return Ok(job);
     }
     let has_files = record.spec.files.is_some();
-    let named = match parts(api, &job).await {
+    let needs_parts = has_files || job.has_stand_ins;
+    let named = match parts(api, record, &mut job).await {
         Ok(named) => named,
-        Err(error) if has_files => return Err(error),
+        Err(error) if needs_parts => return Err(error),
         // The job's outcome is certain even without its parts, so only a remark is added.
         Err(_) => {
             job.result_remarks.push(UNREAD.into());
             return Ok(job);
         }
     };
+    if !job.done {
+        return Ok(job);
+    }
     job.result_remarks.extend(remarks_of(&named));
     if !has_files {
         return Ok(job);
@@ -86,11 +92,15 @@ pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDetails> {
 }
 
 /// The jobs of an array in the order of their indices, or the groups, each with the name that a warning gives it.
-async fn parts(api: &Api, job: &JobDetails) -> ApiResult<Vec<(String, JobDetails)>> {
+/// The array's stand-ins are among them, and are counted in `job`.
+async fn parts(api: &Api, record: &JobRecord, job: &mut JobDetails) -> ApiResult<Vec<(String, JobDetails)>> {
     let mut parts = Vec::new();
     if job.array.is_some() {
-        let filter = JobFilter { array: Some(job.id), limit: resolve::LIST_MAX, ..JobFilter::default() };
-        let mut jobs = resolve::list_details(api, &filter).await?.jobs;
+        let listed = ArrayJobs::read(api, job.id).await?;
+        if !listed.stand_ins.is_empty() {
+            take_state(job, &api.job_document(&listed.counted_in(record), false));
+        }
+        let mut jobs = listed.jobs;
         let index = |part: &JobDetails| part.array_of.as_ref().map_or(0, |of| of.index);
         jobs.compact_sort_by_key(index);
         for part in jobs {

@@ -77,7 +77,13 @@ fn about(record: &JobRecord, after: &After, other: &JobRecord) -> Option<Explana
         };
         let wanted = if after.on == On::Ok { "succeed" } else { "fail" };
         let text = format!("The job needs {name} to {wanted}, but that {ended}");
-        return Some(Explanation::new(Cause::DependencyUnmet, record, text));
+        let cause = Explanation::new(Cause::DependencyUnmet, record, text);
+        if after.on != On::Ok {
+            return Some(cause);
+        }
+        let remedy =
+            format!("`starling resume {id} --dependents` goes on with that job, and brings this one back.");
+        return Some(cause.with_remedy(remedy));
     }
     let text = if !other.state.is_final() {
         format!("The job waits for {name} to end")

@@ -3,12 +3,13 @@
 use axum::Json;
 use axum::extract::State;
 use starling_client::documents::JobDetailsList;
+use starling_model::record::stand_in::has_stand_ins;
 use starling_protocol::api::JobFilter;
 
 use super::list_reasons;
-use crate::api::record::job_names;
 use crate::api::record::query::ListQuery;
 use crate::api::record::resolve::{self, place_text};
+use crate::api::record::{job_names, last_known, stand_ins};
 use crate::api::request::input::Q;
 use crate::api::{Api, ApiResult};
 
@@ -21,10 +22,40 @@ pub async fn list(State(api): State<Api>, Q(mut query): Q<ListQuery>) -> ApiResu
     let own = query.own.take();
     query.array = array;
     let filter = query.filter()?;
-    match own {
-        Some(true) => job_names::list_own(&api, filter).await.map(Json),
-        _ => list_reasons::list(&api, &filter).await.map(Json),
+    let mut asked = filter.clone();
+    if let Some(array) = filter.array
+        && !filter.states.is_empty()
+        && last_known::read(&api, array, &|_| true).await.is_ok_and(|known| has_stand_ins(&known.record))
+    {
+        // The replicas know only the states of the array's own jobs.
+        asked.states.clear();
+        asked.limit = resolve::LIST_MAX;
     }
+    let mut list = match own {
+        Some(true) => job_names::list_own(&api, asked).await?,
+        _ => list_reasons::list(&api, &asked).await?,
+    };
+    Box::pin(count_stand_ins(&api, &filter, &mut list)).await;
+    Ok(Json(list))
+}
+
+/// Applies the stand-ins to a page, and then the filter, because they have states of their own.
+async fn count_stand_ins(api: &Api, filter: &JobFilter, list: &mut JobDetailsList) {
+    let positions: Vec<String> =
+        list.jobs.iter().map(|job| place_text(job.submitted_at_ms, job.id)).collect();
+    stand_ins::apply_to_list(api, filter, &mut list.jobs).await;
+    let mut matches = Vec::new();
+    for (job, position) in std::mem::take(&mut list.jobs).into_iter().zip(positions) {
+        if filter.states.is_empty() || filter.states.contains(&job.state) {
+            matches.push((job, position));
+        }
+    }
+    if matches.len() > filter.limit {
+        matches.truncate(filter.limit);
+        list.next = matches.last().map(|(_, position)| position.clone());
+        list.truncated = true;
+    }
+    list.jobs = matches.into_iter().map(|(job, _)| job).collect();
 }
 
 /// `GET /v1/local/jobs`

@@ -1,4 +1,5 @@
-//! `POST /v1/jobs/{id}/resume`: submits the job that continues an ended one.
+//! `POST /v1/jobs/{id}/resume`: submits the job that continues an ended one. Forks and reruns are submitted
+//! through the same steps.
 //!
 //! A job is continued by at most one successor, which the old job's record names. Until the record does, an idempotency
 //! key prevents a second successor.
@@ -14,18 +15,23 @@ use serde_json::json;
 use starling_base::JobId;
 use starling_client::documents::{ResumeRequest, SubmitDocument, wall_now};
 use starling_model::files::{Role, StoredTree};
-use starling_model::record::resume::{is_from_outputs, spec_to_resume};
+use starling_model::record::extension::Amendment;
+use starling_model::record::rerun::never_started;
+use starling_model::record::resume::{is_false_start, is_from_outputs, spec_to_resume};
+use starling_model::record::stand_in;
 use starling_model::report::Liveness;
 use starling_model::spec::origin::{self, GitState};
 use starling_model::spec::reserved;
 use starling_model::spec::sbatch::{ENVIRONMENT_MARKER, batch_script};
 use starling_model::spec_input::{require_same_regions, with_changes};
-use starling_model::{JobRecord, JobSpec};
+use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::ClientError;
 use tokio::time::Instant;
 
+use super::rerun;
 use crate::api::error::explained;
 use crate::api::files::upload;
+use crate::api::record::document::parent_of;
 use crate::api::record::resolve;
 use crate::api::request::audit;
 use crate::api::request::input::{BoundedBody, PathSegment};
@@ -35,10 +41,26 @@ use crate::api::spec::input_rights::{self, Origin};
 use crate::api::spec::lookups::SubmitLookups;
 use crate::api::{Api, ApiError, ApiResult, images, jobs, secrets};
 
-/// How long one request waits for the old job's files, and then for its record to name the new job.
-const STORED_WITHIN: Duration = Duration::from_secs(3);
-const LINKED_WITHIN: Duration = Duration::from_secs(15);
+/// How long one request waits for the old job's files.
+pub(super) const STORED_WITHIN: Duration = Duration::from_secs(3);
 const FALSE_STARTS_MAX: usize = 100;
+
+/// A request for a job that is made from another.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub api: &'a Api,
+    pub headers: &'a HeaderMap,
+    pub changes: &'a ResumeRequest,
+    pub more_time: Option<&'a MoreTime>,
+}
+
+/// Where the job that replaces an ended one starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    /// At the old job's checkpoint, or else with its outputs.
+    Progress,
+    Beginning,
+}
 
 /// The handler.
 pub async fn resume(
@@ -49,50 +71,88 @@ pub async fn resume(
     body: BoundedBody,
 ) -> ApiResult<Response> {
     let changes: ResumeRequest = body.json()?;
-    let id = resolve::resolve(&api, &id.0).await?;
-    let old = resolve::get(&api, id).await?;
+    let old = controlled(&api, &id.0).await?;
+    let request =
+        Request { api: &api, headers: &headers, changes: &changes, more_time: more_time.as_deref() };
+    Ok(created(Box::pin(replace(request, &old, Start::Progress)).await?))
+}
+
+/// The record of the job that a request names, if the caller may control it.
+pub(super) async fn controlled(api: &Api, text: &str) -> ApiResult<JobRecord> {
+    let old = resolve::get(api, resolve::resolve(api, text).await?).await?;
     audit::concerns_job(&old);
     api.require_control_of(&old)?;
-    let taken = Box::pin(successor(&api, &headers, &old, &changes)).await?;
+    Ok(old)
+}
+
+pub(super) fn created(taken: SubmitDocument) -> Response {
+    (StatusCode::CREATED, [("location", format!("/v1/jobs/{}", taken.id))], Json(taken)).into_response()
+}
+
+/// Finds or submits the job that stands for `old`, and makes the record of `old` name it.
+pub(super) async fn replace(
+    request: Request<'_>,
+    old: &JobRecord,
+    start: Start,
+) -> ApiResult<SubmitDocument> {
+    let id = old.id();
+    let taken = Box::pin(successor(request, old, start)).await?;
     audit::outcome(&format!("job {id} is resumed as {}", taken.id));
-    if let Some(code) = changes.code.as_ref().or(old.spec.code()) {
-        Box::pin(upload::await_code(&api, taken.id, code, more_time.as_deref())).await?;
-    }
     // The caller's next command may use the old id, and must then reach the new job.
-    if !matches!(
-        read_when(&api, id, LINKED_WITHIN, |old| old.resumed_as() == Some(taken.id)).await,
-        Ok(Some(_))
-    ) {
+    if link(request.api, old, taken.id).await.is_err() {
         let message =
             format!("job {} is resumed as {}, but its record does not say so yet", id.short(), taken.id);
         return Err(explained(
             StatusCode::GATEWAY_TIMEOUT,
             "outcome_unknown",
             message,
-            "use the new id, or resume it again",
+            "use the new id, or repeat the request",
         ));
     }
-    Ok((StatusCode::CREATED, [("location", format!("/v1/jobs/{}", taken.id))], Json(taken)).into_response())
+    await_code(request, old, taken.id).await?;
+    Ok(taken)
 }
 
-/// Finds or submits the job that continues `old`. A successor that ended before it took over the checkpoints does not
+async fn link(api: &Api, old: &JobRecord, new: JobId) -> ApiResult<()> {
+    // The array is marked first, so that it never has a stand-in which its readers do not look for.
+    if let Some(array) = parent_of(api, old).await?
+        && !stand_in::has_stand_ins(&array)
+    {
+        api.amend(array.birth, Amendment::HasStandIns).await?;
+    }
+    let link = Amendment::Successor(Box::new(resolve::get(api, new).await?.birth));
+    if !old.is_amended(&link) {
+        api.amend(old.birth.clone(), link).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the code of the job that was made from `old` is durable.
+pub(super) async fn await_code(request: Request<'_>, old: &JobRecord, new: JobId) -> ApiResult<()> {
+    match request.changes.code.as_ref().or(old.spec.code()) {
+        Some(code) => Box::pin(upload::await_code(request.api, new, code, request.more_time)).await,
+        None => Ok(()),
+    }
+}
+
+/// Finds or submits the job that stands for `old`. A successor that ended before it took over the checkpoints does not
 /// count.
-async fn successor(
-    api: &Api,
-    headers: &HeaderMap,
-    old: &JobRecord,
-    changes: &ResumeRequest,
-) -> ApiResult<SubmitDocument> {
+async fn successor(request: Request<'_>, old: &JobRecord, start: Start) -> ApiResult<SubmitDocument> {
     let mut known = old.resumed_as();
     for _ in 0..FALSE_STARTS_MAX {
         if let Some(id) = known {
-            let next = resolve::get(api, id).await?;
-            if !next.state.is_final() || next.waits_for().next().is_none() {
-                return existing(old.id(), &next, changes);
+            let next = resolve::get(request.api, id).await?;
+            if !is_false_start(&next) {
+                return existing(old.id(), &next, request.changes, start);
             }
         }
         let key = format!("resume-{}", known.unwrap_or(old.id()));
-        known = match submit(api, headers, old.id(), key, changes).await {
+        let submitted = if start == Start::Beginning || never_started(old) {
+            Box::pin(rerun::submit(request, old, true, Some(key))).await
+        } else {
+            Box::pin(continue_job(request, old.id(), key)).await
+        };
+        known = match submitted {
             Ok(SubmitDocument { id, existed: true, .. })
             | Err(ApiError::Core(ClientError::KeyReused(id))) => Some(id),
             taken => return taken,
@@ -104,27 +164,41 @@ async fn successor(
     )))
 }
 
-async fn submit(
-    api: &Api,
-    headers: &HeaderMap,
-    id: JobId,
-    key: String,
-    changes: &ResumeRequest,
+/// The job's record once nothing more can come from an attempt that is ending. The client repeats a request that fails
+/// here.
+pub(super) async fn when_stored(api: &Api, id: JobId) -> ApiResult<JobRecord> {
+    read_when(api, id, STORED_WITHIN, |old| !is_storing(api, old)).await?.ok_or_else(|| {
+        let message = format!("job {} is still storing its last checkpoint or its outputs", id.short());
+        explained(StatusCode::CONFLICT, "outputs_not_ready", message, "try again in a moment")
+    })
+}
+
+/// The error for a job from which the new one cannot be made.
+pub(super) fn refusal(old: &JobRecord, why: String) -> ApiError {
+    let hint = format!("`starling job show {}` shows its state and its checkpoints", old.id().short());
+    explained(StatusCode::CONFLICT, "refused", why, &hint)
+}
+
+async fn continue_job(request: Request<'_>, id: JobId, key: String) -> ApiResult<SubmitDocument> {
+    let old = when_stored(request.api, id).await?;
+    let may_end_otherwise = *request.changes != ResumeRequest::default() || old.state != JobState::Succeeded;
+    let before = spec_to_resume(&old, may_end_otherwise).map_err(|why| refusal(&old, why))?;
+    Box::pin(submit(request, &old, &before, Some(key))).await
+}
+
+/// Applies the request's changes to a spec that was made from `old`, checks it like any submission, and creates the job.
+pub(super) async fn submit(
+    request: Request<'_>,
+    old: &JobRecord,
+    before: &JobSpec,
+    key: Option<String>,
 ) -> ApiResult<SubmitDocument> {
+    let Request { api, headers, changes, .. } = request;
     let received = wall_now();
-    let short = id.short();
-    let Some(old) = read_when(api, id, STORED_WITHIN, |old| !is_storing(api, old)).await? else {
-        let message = format!("job {short} is still storing its last checkpoint or its outputs");
-        return Err(explained(StatusCode::CONFLICT, "outputs_not_ready", message, "try again in a moment"));
-    };
-    let is_changed = *changes != ResumeRequest::default();
-    let before = spec_to_resume(&old, is_changed).map_err(|why| {
-        let hint = format!("`starling job show {short}` shows its state and its checkpoints");
-        explained(StatusCode::CONFLICT, "refused", why, &hint)
-    })?;
-    let mut spec = apply(changes, &before)?;
+    let short = old.id().short();
+    let mut spec = apply(changes, before)?;
     let names = |key: &str| changes.changes.contains_key(key);
-    let mut warnings = Vec::from_iter(starting_point(&old, &spec)?);
+    let mut warnings = Vec::from_iter(starting_point(old, &spec)?);
     if before.env.contains_key(ENVIRONMENT_MARKER) {
         warnings.push(format!(
             "the new job lacks the variables that job {short} inherited from its submitter's shell, because those are \
@@ -134,15 +208,18 @@ async fn submit(
     jobs::admit(api, &mut spec, true, names("priority"))?;
     let mut options = spec.options();
     if let Some(resumed) = &mut options.resumes {
-        resumed.source_tenants = input_rights::source_tenants(api, &old).await;
+        resumed.source_tenants = input_rights::source_tenants(api, old).await;
+    }
+    if let Some(rerun) = &mut options.reruns {
+        rerun.source_tenants = input_rights::source_tenants(api, old).await;
     }
     spec.set_options(&options);
     let lookups = SubmitLookups::default();
     if names("data") {
         Box::pin(lookups.datasets.resolve(api, &mut spec)).await?;
-        require_same_regions(&before, &spec).map_err(|why| ApiError::InvalidSpec(vec![why]))?;
+        require_same_regions(before, &spec).map_err(|why| ApiError::InvalidSpec(vec![why]))?;
     }
-    input_rights::require(api, &lookups, &spec, Origin::Job(&old)).await?;
+    input_rights::require(api, &lookups, &spec, Origin::Job(old)).await?;
     starling_controllers::datasets::submit::require_stored(api, &spec).await?;
     if !spec.secrets.is_empty() {
         secrets::SecretChecks::default().check(api, &spec).await?;
@@ -171,12 +248,19 @@ async fn submit(
         warnings.extend(spec.checkpoint_warning());
     }
     warnings.extend(origin::inherit_tie(&mut spec, &old.spec, |cluster| view.members.contains_key(cluster)));
-    Ok(SubmitDocument { warnings, ..jobs::create(api, headers, Box::new(spec), Some(key), received).await? })
+    Ok(SubmitDocument { warnings, ..jobs::create(api, headers, Box::new(spec), key, received).await? })
 }
 
 /// Says what the new job starts from, unless that is a checkpoint. It fails if the job would not find its checkpoint.
 fn starting_point(old: &JobRecord, new: &JobSpec) -> ApiResult<Option<String>> {
     let id = old.id().short();
+    if new.options().resumes.is_none() {
+        let keeps_own_files =
+            new.workdir.is_some() || new.checkpoint.is_some() && new.checkpointing().is_none();
+        return Ok((keeps_own_files && !never_started(old)).then(|| {
+            format!("Starling does not empty the job's own folder or checkpoint path, so it may find the files of job {id}")
+        }));
+    }
     if is_from_outputs(new) {
         let start = match old.files.outputs() {
             Some(_) => "so the new job starts with its outputs in the working folder",
@@ -198,26 +282,43 @@ fn starting_point(old: &JobRecord, new: &JobSpec) -> ApiResult<Option<String>> {
 }
 
 /// The answer to a repeated request, unless it asks for something that the first did not.
-fn existing(old: JobId, next: &JobRecord, changes: &ResumeRequest) -> ApiResult<SubmitDocument> {
+fn existing(
+    old: JobId,
+    next: &JobRecord,
+    changes: &ResumeRequest,
+    start: Start,
+) -> ApiResult<SubmitDocument> {
     let id = next.id();
-    if next.spec.options().resumes.is_none_or(|resumed| resumed.birth.id() != old) {
+    if stand_in::replaced_by(next) != Some(old) {
         return Err(ClientError::KeyReused(id).into());
     }
-    let differs = |spec: &JobSpec| apply(changes, spec).map(|asked| asked != origin::untied(spec.clone()));
-    // `job set` may have changed the job since.
-    if differs(&next.spec)? && differs(&starling_model::record::edit::unedited(next))? {
+    let starts_elsewhere = start == Start::Beginning && next.spec.options().resumes.is_some();
+    if starts_elsewhere || !has_changes(next, changes)? {
         let old = old.short();
         let id = id.short();
         let message = format!("job {old} has already been resumed as {id}, with other code or settings");
         let hint = format!("resume {id} when it has ended; `starling cancel {id}` ends it now");
         return Err(explained(StatusCode::CONFLICT, "conflict", message, &hint));
     }
-    let homes = next.homes().iter().map(|home| home.peer.clone()).collect();
-    Ok(SubmitDocument { id, homes, existed: true, hints: jobs::hints(id), warnings: Vec::new() })
+    Ok(repeated(next))
+}
+
+/// Whether the job already has the code and settings that a request asks for.
+pub(super) fn has_changes(job: &JobRecord, changes: &ResumeRequest) -> ApiResult<bool> {
+    let has = |spec: &JobSpec| apply(changes, spec).map(|asked| asked == origin::untied(spec.clone()));
+    // `job set` may have changed the job since.
+    Ok(has(&job.spec)? || has(&starling_model::record::edit::unedited(job))?)
+}
+
+/// The answer to a request that has already made this job.
+pub(super) fn repeated(job: &JobRecord) -> SubmitDocument {
+    let id = job.id();
+    let homes = job.homes().iter().map(|home| home.peer.clone()).collect();
+    SubmitDocument { id, homes, existed: true, hints: jobs::hints(id), warnings: Vec::new() }
 }
 
 /// The spec with the request's keys and code, and without a tie to a cluster.
-fn apply(changes: &ResumeRequest, spec: &JobSpec) -> ApiResult<JobSpec> {
+pub(super) fn apply(changes: &ResumeRequest, spec: &JobSpec) -> ApiResult<JobSpec> {
     let mut keys = changes.changes.clone();
     keys.extend(changes.max_runtime.as_ref().map(|limit| ("max_runtime".to_owned(), json!(limit))));
     keys.extend(changes.retries.map(|retries| ("retries".to_owned(), json!(retries))));

@@ -8,4 +8,5 @@ pub(crate) mod last_known;
 pub(crate) mod listing;
 pub(crate) mod query;
 pub mod resolve;
+pub(crate) mod stand_ins;
 pub(crate) mod submitter;

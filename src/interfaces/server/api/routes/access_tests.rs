@@ -45,6 +45,7 @@ const POLICY: [(Least, &str); 5] = [
     (
         Least::Member,
         "POST /v1/jobs /v1/submissions /v1/uploads/{tree}/{action} /v1/jobs/{id}/cancel /v1/jobs/{id}/move
+         /v1/jobs/{id}/fork /v1/jobs/{id}/rerun /v1/jobs/{id}/repair
          /v1/jobs/{id}/resume /v1/jobs/{id}/live-files /v1/local/jobs/{id}/live-files /v1/sso/names
          /v1/jobs/{id}/unsynced-files /v1/local/jobs/{id}/unsynced-files
          /v1/jobs/{id}/release /v1/jobs/{id}/checkpoints/reject /v1/jobs/{id}/checkpoint /v1/reservations

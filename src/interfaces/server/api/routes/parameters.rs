@@ -223,6 +223,12 @@ const PATIENCE: Parameter = (
 );
 pub(crate) const REMOVE: &[Parameter] =
     &[("force", Flag, "Remove the peer at once, even if that leaves records without a majority."), PATIENCE];
+pub(crate) const FORK: &[Parameter] =
+    &[("checkpoint", Text(128), "The checkpoint's name, such as `1.3`. The default is `latest`.")];
+pub(crate) const REPAIR: &[Parameter] = &[
+    ("afresh", Flag, "Run the jobs again from the beginning, instead of resuming them."),
+    ("from", Integer(0, u32::MAX as u64), "The `next` of the previous answer, to go on with a large array."),
+];
 pub(crate) const REMOVE_JOB: &[Parameter] = &[(
     "from",
     Integer(0, u32::MAX as u64),
@@ -320,7 +326,7 @@ pub(crate) fn of(route: &Route) -> Vec<Value> {
     let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let variables: Vec<Parameter> = names.map(|name| variable(route.path, name)).collect();
     let headers = match (route.method, route.path) {
-        ("POST", "/v1/jobs" | "/v1/reservations") => KEY,
+        ("POST", "/v1/jobs" | "/v1/reservations" | "/v1/jobs/{id}/fork" | "/v1/jobs/{id}/rerun") => KEY,
         (_, path) if path.starts_with("/v1/uploads") || path.starts_with("/v1/datasets/{name}/trees") => {
             PLACEMENT
         }

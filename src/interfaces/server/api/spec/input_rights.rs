@@ -9,6 +9,7 @@ use std::time::Duration;
 use starling_base::JobId;
 use starling_model::spec::files::{DatasetUse, FilesSpec, Tree};
 use starling_model::spec::job_input::source_of;
+use starling_model::spec::options::JobOptions;
 use starling_model::spec::requirements::Requirements;
 use starling_model::{JobRecord, JobSpec};
 use starling_serving::Revision;
@@ -51,7 +52,7 @@ fn inputs_of(spec: &JobSpec) -> Vec<GuardedInput<'_>> {
         data, files, secrets, requirements,
         // A cluster opens these to the job's tenant, as it does the paths, URIs and declared datasets in `data`.
         workdir: _, image: _, image_digest: _, checkpoint: _,
-        // Of the options in here, `resumes` names a job of the same tenant, and `connect` enters its target.
+        // Of the options in here, `resumes` and `reruns` name a job of the same tenant, and `connect` enters its target.
         env: _,
         // These name nothing to read. Groups and the jobs of an array have the inputs of the whole.
         name: _, tenant: _, priority: _, resources: _, nodes: _, run: _, communication: _, max_runtime: _, retries: _,
@@ -186,7 +187,11 @@ async fn tenant_of_source(
 ) -> ApiResult<Option<String>> {
     let noted = |spec: &JobSpec| match spec.after.iter().find(|after| after.birth.id() == source) {
         Some(after) => Some(after.birth.tenant.clone()),
-        None => spec.options().resumes?.source_tenants.remove(&source),
+        None => {
+            let JobOptions { resumes, reruns, .. } = spec.options();
+            let tenants = resumes.map(|resumed| resumed.source_tenants);
+            tenants.or(reruns.map(|rerun| rerun.source_tenants))?.remove(&source)
+        }
     };
     if let Some(tenant) = noted(spec).or_else(|| noted(&record?.spec)) {
         return Ok(Some(tenant));

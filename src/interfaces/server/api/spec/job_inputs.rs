@@ -70,6 +70,7 @@ pub(crate) fn wait_for(api: &Api, spec: &mut JobSpec, parent: &JobRecord, on: On
     };
     let mut options = spec.options();
     options.after_options |= is_hidden_by(Feature::JobOptions);
+    options.after_fork |= is_hidden_by(Feature::Forks);
     options.after_later_start |= is_hidden_by(Feature::LaterStarts);
     options.after_sweep |= is_hidden_by(Feature::Sweeps);
     spec.set_options(&options);
@@ -109,7 +110,7 @@ fn check(api: &Api, source: &JobRecord) -> Result<(), String> {
             "keeps no outputs; submit it with --output PATH, or with outputs: in its job file".into()
         }
         _ if job.done && job.state != JobState::Succeeded => {
-            format!("has ended as {}; resume it or submit it again first", job.state.as_str())
+            format!("has ended as {}; resume or rerun it first", job.state.as_str())
         }
         _ if job.is_incomplete() => {
             format!(

@@ -7,3 +7,4 @@ pub(crate) mod input_rights;
 pub(crate) mod job_inputs;
 pub(crate) mod local_volumes;
 pub(crate) mod lookups;
+pub(crate) mod repaired_arrays;
