@@ -196,6 +196,8 @@ pub enum DataEvent {
     LimitRaised(AttemptKey, starling_base::Span),
     /// An attempt of a script is about to start in the user's own folder.
     RunsInPlace(AttemptKey),
+    /// An attempt whose end is about to be reported has left files that it did not name as outputs.
+    NewFiles(AttemptKey),
     /// An attempt is about to start with a writable volume that other clusters do not share.
     WritesVolume(AttemptKey),
     /// Precedes the news of an attempt's start, a snapshot or its end, if it has a price or has reported metrics. The

@@ -266,6 +266,9 @@ pub struct RankReport {
     /// Whether the rank was given back or stopped because the disk had no room for it.
     #[serde(default)]
     pub lacked_room: bool,
+    /// Whether the rank has left files although its job asks for no outputs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_new_files: bool,
     /// The end was seen, and not merely concluded from files, which could be a clone's.
     pub is_certain: bool,
     /// Whether the rank has ended, and the peer has its whole log.

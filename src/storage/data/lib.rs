@@ -50,8 +50,8 @@ pub use progress::{Progress, Transfer};
 pub use reader::FileStream;
 pub use scan::{
     ListedOutput, OutputListing, Outputs, Permit, Scan, SkipReason, Skipped, UploadOptions, git_excluded,
-    git_head, holds_tree, is_environment, scan_files, scan_folder, scan_outputs, scan_parts,
-    scan_permitted_outputs, scan_upload,
+    git_head, has_new_files, holds_tree, is_environment, scan_files, scan_folder, scan_outputs,
+    scan_outputs_except, scan_parts, scan_permitted_outputs, scan_upload,
 };
 pub use seal::{SEALED_BYTES_MIN, seal};
 pub use store::merge::{Layer, Rewrites, UNCHANGED_LIST};

@@ -15,6 +15,8 @@ quietly starling data put corpus corpus
 #: file data: [corpus, labels@2] => job.yaml
 #: after data: [corpus, labels@2]
 quietly starling submit --wait job.yaml
+#: after --mount input=corpus
+succeeds
 #: file [volumes.corpora] => /etc/starling/oslo.toml
 #: after [volumes.corpora]
 save /mnt/corpora/README ''

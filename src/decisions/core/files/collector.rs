@@ -15,6 +15,7 @@ use starling_model::mesh::feature::Feature;
 use starling_model::record::extension::Amendment;
 use starling_model::record::files::{
     AttemptOutputs, CheckpointChange, FilesChange, FilesNote, OutputsChange, RECORD_ROOM_BYTES, SmallLogs,
+    new_files,
 };
 use starling_model::record::{Birth, Change, RECORD_BYTES_MAX};
 use starling_model::report::MemberView;
@@ -80,6 +81,11 @@ impl Row {
         self.outputs.is_some() || self.checkpoint_copies.is_some()
     }
 
+    /// Whether the outputs are new files that nobody asked to keep.
+    fn has_new_files(&self) -> bool {
+        self.outputs.as_deref().is_some_and(new_files::are_kept)
+    }
+
     fn collect(&self, cx: &mut Context, key: AttemptKey, record: Option<&JobRecord>) -> CollectionPhase {
         let earlier = record.map(|record| earlier_outputs(cx.view, record, key.epoch)).unwrap_or_default();
         cx.out.push(Output::Data(DataCommand::Collect {
@@ -107,12 +113,15 @@ impl Row {
         let rendezvous = own.map_or_else(|| rendezvous_key(self.birth.id()), |tree| tree.id);
         let view = cx.crowding.view_for(cx.view, &self.birth.tenant, &self.placement, COPIES);
         let plan = holders::first_plan(&view, &self.placement, &rendezvous, &cx.cfg.name);
+        let mut outputs = Box::new(outputs.clone());
         if outputs.tree.is_some() && plan.add.is_empty() {
-            return None;
+            if !self.has_new_files() || !cx.view.members.contains_key(&cx.cfg.name) {
+                return None;
+            }
+            *outputs = new_files::not_stored("no cluster could store them");
         }
         let from = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
-        let change =
-            OutputsChange::HandOver { epoch: self.epoch, outputs: Box::new(outputs.clone()), from, plan };
+        let change = OutputsChange::HandOver { epoch: self.epoch, outputs, from, plan };
         Some(Task::Amend(match logs {
             Some(CollectedLogs::Small(logs)) => Amendment::SmallLogs(logs.clone(), Some(change)),
             _ => Amendment::Outputs(change),
@@ -198,10 +207,19 @@ impl Collector {
         self.0.iter().filter(|(key, (row, _))| row.left_pause.is_none() && !except.contains(&key.job)).count()
     }
 
-    /// The attempts whose outputs are being stored for the first time, each with its tenant.
+    /// The attempts whose outputs are being stored for the first time, each with its tenant. New files do not count,
+    /// because they must delay no start.
     pub fn storing(&self) -> impl Iterator<Item = (&AttemptKey, &str)> {
-        let storing = self.0.iter().filter(|(_, (row, _))| row.outputs.is_some() && row.left_pause.is_none());
+        let storing = self.0.iter().filter(|(_, (row, _))| {
+            row.outputs.is_some() && row.left_pause.is_none() && !row.has_new_files()
+        });
         storing.map(|(key, (row, _))| (key, row.birth.tenant.as_str()))
+    }
+
+    /// The attempt's tenant, if its outputs are new files that nobody asked to keep.
+    pub fn tenant_of_new_files(&self, key: &AttemptKey) -> Option<&str> {
+        let (row, _) = self.0.get(key)?;
+        row.has_new_files().then_some(row.birth.tenant.as_str())
     }
 
     /// The attempts whose folders hold their last snapshots, or outputs that could not be stored, each with its tenant.

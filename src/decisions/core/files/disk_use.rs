@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, Instant, TreeId};
 use starling_model::files::disk_share::{DiskUse, REMEDY, TenantBytes};
+use starling_model::record::files::{AttemptOutputs, new_files};
 use starling_model::spec::files::COPIES;
 use starling_protocol::api::{AttemptKey, Output};
 use starling_protocol::data::DataCommand;
@@ -180,6 +181,17 @@ impl TenantDiskUse {
         }
         coming.retain(|tenant, more| self.disk.is_over_share(tenant, *more));
         coming.into_keys().map(str::to_owned).collect()
+    }
+
+    /// Gives up new files that nobody asked to keep, unless their tenant stays well within its share with them. A tenant
+    /// that is over its share gets no starts.
+    pub fn refuse_if_short_of_room(&self, cx: &Context, tenant: &str, outputs: &mut AttemptOutputs) {
+        let Some(tree) = outputs.tree else { return };
+        let mut tighter = self.disk.clone();
+        tighter.room = tighter.room.map(|room| room / 2);
+        if tighter.is_over_share(tenant, tree.bytes.0) || cx.crowding.tenants().contains(tenant) {
+            *outputs = new_files::not_stored("its tenant is short of disk space");
+        }
     }
 
     /// Takes the data service's measurement of the free space.

@@ -282,6 +282,7 @@ impl Files {
             | DataEvent::PoolTroubles(_)
             | DataEvent::LimitRaised(..)
             | DataEvent::RunsInPlace(_)
+            | DataEvent::NewFiles(_)
             | DataEvent::WritesVolume(_)
             | DataEvent::AllocationErased(_) => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
@@ -319,7 +320,10 @@ impl Files {
             DataEvent::Exported { job, role, problem } => {
                 return self.exporter.exported(cx, job, role, problem);
             }
-            DataEvent::Collected { key, outputs, logs, logs_left } => {
+            DataEvent::Collected { key, mut outputs, logs, logs_left } => {
+                if let Some(tenant) = self.collector.tenant_of_new_files(&key) {
+                    self.accounts.refuse_if_short_of_room(cx, tenant, &mut outputs);
+                }
                 if let Some((_, tenant)) = self.collector.storing().find(|(other, _)| **other == key) {
                     self.accounts.collected(tenant, outputs.tree.map_or(0, |tree| tree.bytes.0));
                 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::array::ArrayChange;
-use super::files::ResultStatus;
+use super::files::{ResultStatus, new_files};
 use super::{Birth, Refused, fork, stand_in};
 use crate::files::holders::Plan;
 use crate::files::{Role, StoredTree};
@@ -63,7 +63,8 @@ impl JobRecord {
             Some(other) => other,
         };
         if self.resumes(after) {
-            return match other.files.collecting.or(other.files.checkpointing.saving) {
+            let outputs = if self.takes_outputs_of(other) { other.files.collecting } else { None };
+            return match outputs.or(other.files.checkpointing.saving) {
                 Some(_) => DependencyStatus::Waiting,
                 None if super::resume::is_from_outputs(&self.spec) => DependencyStatus::Met,
                 None => other.lacks_checkpoint().map_or(DependencyStatus::Met, unmet),
@@ -71,6 +72,15 @@ impl JobRecord {
         }
         if after.on != On::Ok {
             return DependencyStatus::Met;
+        }
+        // New files that nobody asked to keep concern only a job that reads them.
+        if self.input_from(after).is_some() && new_files::were_left(other) {
+            if let Some(why) = new_files::loss(other) {
+                return unmet(format!("the outputs of job {id} are incomplete: {why}"));
+            }
+            if other.files.copying_outputs() {
+                return DependencyStatus::Waiting;
+            }
         }
         match other.result_status() {
             ResultStatus::Pending => DependencyStatus::Waiting,

@@ -32,6 +32,9 @@ pub enum Amendment {
     /// The record takes an attempt's logs, in the same write as its outputs if it has some.
     #[doc(hidden)]
     SmallLogs(Box<SmallLogs>, Option<OutputsChange>),
+    /// As this [`Change::Close`], for an attempt that has left [new files](super::files::new_files).
+    #[doc(hidden)]
+    CloseWithNewFiles(Box<Change>),
     /// An automatic snapshot is listed.
     Snapshot(Box<AssessedSnapshot>),
     /// An attempt's metrics or cost are noted, in the same write as its start, a checkpoint or its end.
@@ -157,6 +160,7 @@ impl JobRecord {
                 // Outputs count even if they come too late for their logs.
                 let _ = next.add_small_logs(logs);
             }
+            Amendment::CloseWithNewFiles(close) => return self.close_with_new_files(close),
             Amendment::Snapshot(added) => next.add_assessed(added)?,
             Amendment::Measured(measured) => return measured.apply(self),
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
@@ -201,6 +205,7 @@ impl JobRecord {
                 self.outputs_reflects(change)
             }
             Amendment::SmallLogs(logs, None) => self.attempts_with_logs().contains(&logs.epoch),
+            Amendment::CloseWithNewFiles(close) => self.is_closed_with_new_files(close),
             Amendment::Snapshot(added) => self.files.checkpointing.newest == Some(added.id()),
             Amendment::Measured(measured) => measured.is_in(self),
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),

@@ -11,6 +11,7 @@ use starling_base::{Epoch, JobId};
 
 use super::extension::RecordPart;
 use super::files::assessment::Saves;
+use super::files::new_files;
 use super::{Checkpoint, NOTE_MAX};
 use crate::files::{CheckpointId, Role};
 use crate::spec::after::{After, On};
@@ -111,6 +112,10 @@ impl JobRecord {
 
     pub(super) fn continuing_spec(&self, from_outputs: bool, fork: Option<ForkPoint>) -> JobSpec {
         let mut spec = self.spec_without_past(vec![After { birth: self.birth.clone(), on: On::Any }]);
+        // Only a job that has outputs gets earlier ones back.
+        if from_outputs && new_files::were_left(self) && self.files.outputs().is_some() {
+            spec.files.get_or_insert_default().outputs = vec![".".into()];
+        }
         let mut options = spec.options();
         options.resumes =
             Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new(), from_outputs, fork });
@@ -178,13 +183,20 @@ impl JobRecord {
         if resumed.fork.is_none() {
             self.checkpoint =
                 from.checkpoint.clone().map(|published| Checkpoint { epoch: Epoch(0), ..published });
-            if let Some(outputs) = from.files.outputs() {
+            if let Some(outputs) = from.files.outputs()
+                && self.takes_outputs_of(from)
+            {
                 self.share_tree(Role::Outputs(Epoch(0)), outputs);
             }
             self.inherit_outputs_history(from);
         }
         self.inherit_remarks(from);
         super::measured::metrics::inherit(self, from, resumed.fork.and_then(|fork| fork.taken_at));
+    }
+
+    /// A job that goes on from a checkpoint has no use for new files that nobody asked to keep.
+    pub(crate) fn takes_outputs_of(&self, old: &JobRecord) -> bool {
+        self.has_outputs() || !new_files::were_left(old)
     }
 
     fn inherit_remarks(&mut self, from: &JobRecord) {

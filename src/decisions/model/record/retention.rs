@@ -43,9 +43,11 @@ impl JobRecord {
         self.array_of.map(|of| of.parent).or(self.group_of.as_ref().map(|of| of.parent))
     }
 
-    /// Whether outputs or checkpoints would be deleted with the record, or could no longer be found.
+    /// Whether outputs or checkpoints would be deleted with the record, or could no longer be found. New files that
+    /// nobody asked to keep do not count, because such records must not take the room of new jobs.
     pub fn has_results(&self) -> bool {
-        self.files.trees.iter().any(|stored| matches!(stored.role, Role::Outputs(_) | Role::Checkpoint(_)))
+        (self.files.outputs().is_some() && !super::files::new_files::were_left(self))
+            || self.files.trees.iter().any(|stored| matches!(stored.role, Role::Checkpoint(_)))
             || (self.children() > 0 && self.spec.files.is_some())
             || self.result_is_unsettled()
     }

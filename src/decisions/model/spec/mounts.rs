@@ -36,6 +36,26 @@ pub struct Mount {
     pub copy: bool,
 }
 
+/// The paths in the working folder at which a job's inputs appear, and which are therefore not outputs. A writable copy
+/// is left out only if the job asks for no outputs.
+#[doc(hidden)]
+pub fn input_paths(spec: &crate::JobSpec) -> Vec<std::path::PathBuf> {
+    let has_outputs = spec.files.as_ref().is_some_and(|files| files.has_outputs());
+    let mut paths = Vec::new();
+    for mount in spec.requirements.mounts.iter().filter(|mount| mount.data.is_some()) {
+        if has_outputs && (mount.copy || mount.folder.is_some()) {
+            continue;
+        }
+        if let (Base::Workdir, below) = mount.destination()
+            && !below.is_empty()
+        {
+            paths.push(below.into());
+        }
+        paths.extend(mount.folder.iter().map(std::path::PathBuf::from));
+    }
+    paths
+}
+
 /// What a destination is relative to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Base {

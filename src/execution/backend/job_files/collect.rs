@@ -10,7 +10,9 @@ use starling_data::{
     Error, ErrorKind, Hold, Kind, Layer, Limits, Scan, SkipReason, Store, path_text, scan_files,
 };
 use starling_model::JobSpec;
-use starling_model::record::files::{AttemptOutputs, FilesNote, Shortfall, SmallLogs, UnfinishedFile};
+use starling_model::record::files::{
+    AttemptOutputs, FilesNote, Shortfall, SmallLogs, UnfinishedFile, new_files,
+};
 use starling_model::spec::files::Tree;
 use starling_model::spec::sbatch::OutputFiles;
 use starling_model::spec::shards::Shards;
@@ -83,6 +85,9 @@ impl JobFiles {
         small_logs: bool,
     ) -> DataEvent {
         let outputs = match (outputs, &self.workspace) {
+            (Some(spec), Some(workspace)) if new_files::are_kept(spec) => {
+                self.store_new_files(workspace, key, spec).await
+            }
             (Some(spec), Some(workspace)) => {
                 self.store_outputs(workspace, key, spec, earlier, unfinished).await
             }
@@ -304,19 +309,13 @@ impl JobFiles {
         let (tree, renamed) =
             self.merge_ranks(ranks.into_iter().map(|sent| sent.tree).collect(), spec, restored).await?;
         found.tree = tree;
-        if let [first, rest @ ..] = &renamed[..] {
-            let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-            found.report.remark(&format!(
-                "ranks wrote different files under one name, so some were renamed: {:.120}{more}",
-                path_text(first)
-            ));
-        }
+        remark_on_renamed(&mut found.report, &renamed);
         Ok(())
     }
 
     /// Merges the ranks' trees. Each rank began with the restored files of all ranks, so only its changes count. Also
     /// returns the files that had to be renamed.
-    async fn merge_ranks(
+    pub(super) async fn merge_ranks(
         &self,
         trees: Vec<Option<Hold>>,
         spec: &JobSpec,
@@ -370,6 +369,16 @@ impl JobFiles {
     }
 }
 
+pub(super) fn remark_on_renamed(report: &mut AttemptOutputs, renamed: &[PathBuf]) {
+    if let [first, rest @ ..] = renamed {
+        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        report.remark(&format!(
+            "ranks wrote different files under one name, so some were renamed: {:.120}{more}",
+            path_text(first)
+        ));
+    }
+}
+
 /// Returns none if the scanned files are too large for a record, or cannot be read as they were scanned. Blocks.
 fn read_small_logs(key: AttemptKey, scan: &Scan, files: &[(PathBuf, PathBuf)]) -> Option<SmallLogs> {
     let tree = Tree { id: scan.id(), files: scan.manifest().files(), bytes: Bytes(scan.manifest().bytes()) };
@@ -420,7 +429,7 @@ pub async fn store_live_paths(
     Ok(Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.bytes()) })
 }
 
-async fn import(store: &Store, scan: &Scan, by_links: bool) -> Result<Option<Hold>, Error> {
+pub(super) async fn import(store: &Store, scan: &Scan, by_links: bool) -> Result<Option<Hold>, Error> {
     if scan.manifest().files() == 0 {
         return Ok(None);
     }

@@ -13,6 +13,7 @@ mod group_addresses;
 mod image;
 mod in_place;
 mod leftovers;
+mod new_files;
 mod parts;
 mod prefetch;
 mod restore;

@@ -3,16 +3,19 @@
 use std::path::{Path, PathBuf};
 
 use starling_base::Span;
-use starling_model::spec::files::DatasetUse;
+use starling_model::record::files::new_files;
+use starling_model::spec::files::{DatasetUse, FilesSpec};
+use starling_model::spec::mounts::input_paths;
 use starling_model::spec::shards::Shards;
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 use starling_spool::Settings;
 use starling_supervisor::files::channel::{CheckpointTransfers, DatasetTransfer, Transfers};
+use starling_supervisor::files::workspace::new_files::stored_elsewhere;
 
 use crate::job_files::Trees;
 
-/// None if the job has no files. A rank keeps them below `folder`, and `handover` is [`CheckpointTransfers::handover`].
+/// None if the job has no files and keeps none. A rank keeps them below `folder`, and `handover` is [`CheckpointTransfers::handover`].
 pub fn plan(
     start: &StartCommand,
     trees: &dyn Trees,
@@ -20,7 +23,9 @@ pub fn plan(
     folder: &Path,
     handover: Span,
 ) -> Option<Transfers> {
-    let files = start.spec.files.as_ref()?;
+    let keeps_new_files = new_files::are_kept(&start.spec);
+    let no_files = FilesSpec::default();
+    let files = start.spec.files.as_ref().or(keeps_new_files.then_some(&no_files))?;
     let checkpoints = files.checkpoints.as_ref().map(|_| CheckpointTransfers {
         spool: folder.join("checkpoints"),
         settings: Settings { limits: trees.checkpoint_limits(), lockstep: start.spec.nodes > 1 },
@@ -46,7 +51,9 @@ pub fn plan(
     Some(Transfers {
         code: files.code.map(|code| code.id),
         outputs: files.outputs.iter().map(PathBuf::from).collect(),
-        limits: trees.named_output_limits(),
+        keeps_new_files,
+        except: if keeps_new_files { stored_elsewhere(&start.spec) } else { input_paths(&start.spec) },
+        limits: if keeps_new_files { trees.output_limits() } else { trees.named_output_limits() },
         unnamed_limits: (files.outputs.is_empty() || files.outputs_to.is_none())
             .then(|| trees.output_limits()),
         // Staging has merged the earlier outputs into one tree.

@@ -182,6 +182,9 @@ pub fn prepare(
     if spec.files.is_some() && transfers.is_none() {
         return Err("this peer serves no files to its pods".into());
     }
+    // A job that starts in its image's own folder keeps no new files, and neither does one without a guard.
+    let has_own_folder = spec.image.is_none() || has_mounts;
+    let transfers = if spec.files.is_some() || (guarded && has_own_folder) { transfers } else { None };
     for name in
         spec.requirements.volumes.iter().filter(|name| !config.pod_template.volumes.contains_key(*name))
     {

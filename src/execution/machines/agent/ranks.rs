@@ -177,7 +177,9 @@ impl Ranks {
                     || self.machine.files.lacked_room(key)
                     || outcome.stop_cause() == Some(StopCause::DiskFull);
                 let account = Account::read(self.machine.workspace.attempt(key).path());
+                let has_new_files = self.machine.workspace.has_new_files(key);
                 let report = self.report_of(key);
+                report.has_new_files = has_new_files;
                 report.account = account;
                 report.lacked_room = lacked_room;
                 // An end that was only inferred from files is uncertain: this disk may be a clone, and the guard may
@@ -314,8 +316,9 @@ impl Ranks {
             // Cancelling the token is how the tasks that wait for the rank's end are told.
             milestones.ended.cancel();
         }
+        let has_files = order.work.spec.files.is_some() || report.has_new_files;
         let transfers = match &order.work.transfers {
-            Some(transfers) if report.started_at.is_some() => transfers,
+            Some(transfers) if has_files && report.started_at.is_some() => transfers,
             _ => {
                 report.has_sent_files = has_ended;
                 return;

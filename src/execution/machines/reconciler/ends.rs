@@ -10,6 +10,7 @@ use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
 use starling_supervisor::attempts::folder::Ended;
+use starling_supervisor::files::workspace::new_files;
 use starling_supervisor::guard::logs;
 use starling_supervisor::leases::extension;
 
@@ -121,6 +122,13 @@ impl AttemptReconciler {
         }
         if let Some(verdict) = attempt.verdict_on_leader() {
             verdict.keep_doubt(&self.dir(key));
+        }
+        if attempt.stored.work.transfers.as_ref().is_some_and(|files| files.keeps_new_files) {
+            for (rank, _) in
+                attempt.places().filter(|(rank, _)| attempt.reports[*rank as usize].has_new_files)
+            {
+                log_failure(key, "note a rank's new files", new_files::note_announced(&self.dir(key), rank));
+            }
         }
         // After a failure, the next round of reconciliation tries again.
         if log_failure(key, "record how an attempt ended", self.dir(key).write_ended(&ended)) {

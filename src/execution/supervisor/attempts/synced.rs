@@ -58,6 +58,11 @@ pub(crate) fn is_of_earlier_boot(dir: &AttemptDir) -> bool {
     !spec.is_scheduled() && clock::boot_id().is_ok_and(|boot| boot != spec.boot)
 }
 
+/// Whether files that the guard has not synced may be damaged.
+pub(crate) fn may_have_lost_writes(dir: &AttemptDir) -> bool {
+    is_of_earlier_boot(dir) || dir.with_nodes().iter().any(|guard| guard.file(DOUBTED).exists())
+}
+
 /// Whether the attempt's files may have lost writes. Nothing of them may then become a checkpoint or an output.
 pub fn is_unsynced(dir: &AttemptDir) -> bool {
     let has = |dir: &AttemptDir, name: &str| dir.file(name).symlink_metadata().is_ok();

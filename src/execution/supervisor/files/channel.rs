@@ -46,6 +46,12 @@ pub struct Transfers {
     pub code: Option<TreeId>,
     /// The paths to send afterwards. If there are none, the new and changed files are sent.
     pub outputs: Vec<PathBuf>,
+    /// The job asks for no outputs, and its new files are sent only if it has written some.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_new_files: bool,
+    /// The paths that are not sent as outputs, such as those of mounted inputs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub except: Vec<PathBuf>,
     /// The limit on the outputs. The peer enforces it too.
     pub limits: Limits,
     /// A lower limit on the outputs that are neither named nor in a kept folder, if any may be sent.
@@ -171,6 +177,9 @@ pub struct TransferReport {
     /// Whether this report says only that the guard has applied [`TransferNews::revision`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_revised: bool,
+    /// Whether this report says only that the guard will send new files after its end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_new_files: bool,
     /// Whether the guard will send no more snapshots.
     pub done: bool,
 }

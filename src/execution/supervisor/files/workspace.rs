@@ -13,6 +13,7 @@
 
 pub mod folder;
 mod kept;
+pub mod new_files;
 mod removal;
 pub mod selection;
 pub mod unsaved;

@@ -130,8 +130,9 @@ fn supervise(dir: AttemptDir) -> std::io::Result<ExitCode> {
         sampler.finish(has_failed, !guard.has_lost_lease(&outcome));
     }
     guard.sync_files();
+    let has_new_files = guard.announce_new_files(&outcome);
     if let Some(ended) = guard.record_end(outcome) {
-        guard.send_files(&ended);
+        guard.send_files(&ended, has_new_files);
     }
     if !scheduled {
         short_tmp::clean_up(guard.dir.path());

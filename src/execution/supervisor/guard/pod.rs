@@ -31,7 +31,10 @@ const VERSION_WITH_FILES: u32 = 2;
 pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json::Result<String> {
     let mut spec = spec.versioned()?;
     if let Some(transfers) = transfers {
-        if spec["version"] == 1 {
+        // An older guard may run a job without keeping files that nobody asked for.
+        let is_optional =
+            transfers.keeps_new_files && transfers.checkpoints.is_none() && transfers.datasets.is_empty();
+        if spec["version"] == 1 && !is_optional {
             spec["version"] = VERSION_WITH_FILES.into();
         }
         // An older guard would not restore the outputs of earlier attempts, which would then seem to have been deleted.
@@ -49,6 +52,9 @@ pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Opti
         [VERSION_WITH_SECRETS, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS, VERSION_WITH_LEADER]
             .iter()
             .any(|version| spec["version"] == *version);
+    if spec["version"] == 1 && spec.get("files").is_some() {
+        spec["version"] = VERSION_WITH_FILES.into();
+    }
     if spec["version"] == VERSION_WITH_FILES || (may_have_files && spec.get("files").is_some()) {
         transfers = Some(serde_json::from_value(spec["files"].take())?);
         spec["version"] = 1.into();

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, CompactCollect, CompactSort, PeerName, TreeId, WallTime};
 use starling_model::JobRecord;
 use starling_model::files::{Role, StoredTree, TreeCopy, loss};
-use starling_model::record::files::SmallLogs;
+use starling_model::record::files::{SmallLogs, new_files};
 use starling_model::report::{Liveness, View};
 use starling_model::spec::files::{DatasetUse, FilesSpec, StageMode};
 
@@ -79,7 +79,7 @@ pub struct FilesDocument {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OutputsState {
-    /// The job keeps no outputs, because it has no uploaded folder and names none.
+    /// The job has no uploaded folder, names no outputs, and has not ended with new files.
     NotKept,
     /// The job is an array or has task groups, and each of its jobs has its own outputs.
     InParts,
@@ -252,10 +252,11 @@ impl FilesDocument {
         let small = SmallLogs::all(record);
         let exporting =
             record.next_export().is_some_and(|(stored, _)| matches!(stored.role, Role::Outputs(_)));
+        let has_new_files = new_files::were_left(record);
         let outputs_state = match &record.spec.files {
-            None if files.trees.is_empty() && small.is_empty() => return None,
-            None => OutputsState::NotKept,
-            Some(wanted) if !wanted.has_outputs() => OutputsState::NotKept,
+            None if !has_new_files && files.trees.is_empty() && small.is_empty() => return None,
+            None if !has_new_files => OutputsState::NotKept,
+            Some(wanted) if !has_new_files && !wanted.has_outputs() => OutputsState::NotKept,
             _ if record.array.is_some() || record.groups.is_some() => OutputsState::InParts,
             // Outputs are also collected between attempts. A group's record may stay open after its last one.
             _ if !record.state.is_final() && record.group_of.is_none() => OutputsState::Pending,
@@ -305,11 +306,13 @@ impl FilesDocument {
         if self.outputs_state == OutputsState::Pending {
             return;
         }
+        // The loss of files that nobody asked to keep does not make a result incomplete.
+        let lost = if new_files::were_left(record) { OutputsState::Empty } else { OutputsState::Lost };
         let sources = sources(record, view);
         if sources.is_empty() {
             // A copy that was found to be corrupt is no longer confirmed.
             if let Some(cause) = record.files.outputs().and_then(|stored| loss(stored, view)) {
-                self.outputs_state = OutputsState::Lost;
+                self.outputs_state = lost;
                 self.outputs_problem = Some(cause);
             }
             return;
@@ -317,7 +320,7 @@ impl FilesDocument {
         let names = sources.keys().map(|peer| peer.as_str()).collect::<Vec<_>>().join(" and ");
         let ended_ms_ago = record.finished_at.map_or(0, |at| now.0.saturating_sub(at.0));
         self.outputs_problem = if sources.values().all(Option::is_none) {
-            self.outputs_state = OutputsState::Lost;
+            self.outputs_state = lost;
             Some(format!("they were only on {names}, which left the mesh or lost the disk"))
         } else if sources.values().all(|liveness| *liveness != Some(Liveness::Alive)) {
             Some(format!("they are only on {names}, which cannot be reached now"))
@@ -339,7 +342,7 @@ impl FilesDocument {
     /// The state of the outputs in words, without their note and problem.
     pub fn outputs_words(&self) -> String {
         match (self.outputs_state, &self.outputs) {
-            (OutputsState::Lost, _) => "lost".into(),
+            (OutputsState::Lost, _) | (OutputsState::Empty, Some(_)) => "lost".into(),
             (OutputsState::Copying, Some(stored)) if !stored.durable => format!("copying {}", stored.words()),
             (OutputsState::Copying, None) => "copying".into(),
             (OutputsState::Pending, Some(stored)) => format!("so far {}", stored.words()),

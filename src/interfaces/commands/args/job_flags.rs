@@ -32,6 +32,10 @@ pub struct RunFlags {
     /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
+    /// Put a dataset or job:ID at this path, read-only, as in --mount data=corpus; it needs no --data.
+    /// The job then gets a home folder of its own (repeatable)
+    #[arg(long, value_name = "PATH=INPUT", value_parser = mount)]
+    pub mount: Vec<(String, String)>,
     /// Time between snapshots of the checkpoint, such as 10m, or auto (default: 5m)
     #[arg(long, value_name = "TIME")]
     pub checkpoint_every: Option<String>,
@@ -68,6 +72,14 @@ pub struct RunFlags {
     /// Partition on a Slurm cluster, or several with commas between them
     #[arg(long, value_name = "NAMES")]
     pub partition: Option<String>,
+}
+
+/// Reads a value of `--mount`.
+fn mount(text: &str) -> Result<(String, String), String> {
+    let parts = text.split_once('=').filter(|(path, input)| !path.is_empty() && !input.is_empty());
+    let (path, input) = parts.ok_or("write PATH=INPUT, such as data=corpus or model=job:train")?;
+    let path = starling_model::spec::mounts::destination(path).map_err(|want| format!("the path {want}"))?;
+    Ok((path, input.to_owned()))
 }
 
 impl RunFlags {

@@ -208,7 +208,8 @@ pub struct RunArgs {
     #[arg(long, value_name = "URL")]
     pub checkpoint_to: Option<S3Address>,
     /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage.
-    /// job:ID waits for that job and reads its outputs (repeatable)
+    /// job:ID waits for that job and reads its outputs. The job finds the folders in $STARLING_DATA, one on each line;
+    /// --mount gives a fixed path (repeatable)
     #[arg(long, value_name = "NAME[@VERSION][:STAGE]")]
     pub data: Vec<String>,
     /// Time limit for each attempt, such as 2h
@@ -226,7 +227,8 @@ pub struct RunArgs {
     /// Run only on this cluster (repeatable)
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub cluster: Vec<PeerName>,
-    /// Submit a job array: a count (100) or indices (0-99, 1,5,10-20:2); add %N to run at most N at a time. With --sweep, give only %N
+    /// Submit a job array: a count (100) or indices (0-99, 1,5,10-20:2); add %N to run at most N at a time. With --sweep, give only %N.
+    /// Each job finds its index in $STARLING_ARRAY_INDEX
     #[arg(long, value_name = "INDICES")]
     pub array: Option<String>,
     /// Upload this folder and run in a copy of it (default: the current folder, if the command names a file in it)

@@ -17,6 +17,7 @@ use starling_client::documents::{
 };
 use starling_model::JobState;
 use starling_model::input::words;
+use starling_model::record::files::new_files;
 use starling_model::spec::files::Tree;
 use starling_os::say;
 
@@ -75,11 +76,23 @@ pub async fn get(ctx: &CommandContext, args: GetArgs) -> CommandResult {
     }
     let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("results-{}", job.id.short())));
     let has_parts = job.array.is_some() || !job.groups.is_empty();
-    if job.outputs_state() == OutputsState::InParts || (has_parts && !job.kept_folders().is_empty()) {
+    if job.outputs_state() == OutputsState::InParts
+        || (has_parts && !job.kept_folders().is_empty())
+        || has_new_files(ctx, &job).await?
+    {
         return get_parts(ctx, &job, &folder, &args.path).await;
     }
     let fetched = fetch(ctx, job, &folder, &args.path).await?;
     Ok(Reply::new(&fetched, fetched.text()).with_code(fetched.code()))
+}
+
+/// Whether a job of an array that asks for no outputs has left files.
+async fn has_new_files(ctx: &CommandContext, job: &JobDetails) -> Result<bool, Failure> {
+    if job.array.is_none() {
+        return Ok(false);
+    }
+    let (parts, _) = parts(ctx, job).await?;
+    Ok(parts.iter().any(|(_, part)| part.outputs_state() != OutputsState::NotKept))
 }
 
 fn not_found(code: &str, message: String, hint: &str) -> Failure {
@@ -261,7 +274,9 @@ async fn fetch(
         (true, Some(failure), None) => return Err(failure),
         _ => download.problems.extend(problem),
     }
-    if has_outputs && job.done && job.state != JobState::Succeeded && !job.kept_folders().is_empty() {
+    // Beside new files, the kept folders come from the last checkpoint.
+    let has_last_state = has_outputs && !job.spec.as_ref().is_some_and(new_files::are_kept);
+    if has_last_state && job.done && job.state != JobState::Succeeded && !job.kept_folders().is_empty() {
         let id = job.id.short();
         let folders = plain(&job.kept_folders().join(", "));
         let other =
@@ -408,7 +423,11 @@ async fn get_parts(
                     && job.state == starling_model::JobState::Succeeded
                     && part.outputs_state() == OutputsState::Empty
                     && !part.is_incomplete();
-                complete &= is_empty_group && failure.code() == exit::NOT_FOUND;
+                // A job that asks for no outputs need not write any.
+                let wrote_nothing = part.done
+                    && part.outputs_state() == OutputsState::NotKept
+                    && job.kept_folders().is_empty();
+                complete &= (is_empty_group || wrote_nothing) && failure.code() == exit::NOT_FOUND;
                 worst = worst.max(failure.code());
                 entries.push(json!({ "id": part.id, "error": error }));
             }

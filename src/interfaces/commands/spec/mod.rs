@@ -7,6 +7,7 @@ pub(crate) mod alternatives;
 pub(crate) mod caller_environment;
 pub(crate) mod draft;
 pub(crate) mod job_file;
+pub(crate) mod literal_variables;
 pub(crate) mod mounts;
 pub(crate) mod named_files;
 pub(crate) mod run_document;

@@ -65,6 +65,8 @@ pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
         "data",
         (!args.data.is_empty()).then(|| args.data.iter().map(|text| data_entry(text)).collect()),
     );
+    let mounts: Vec<Value> = flags.mount.iter().map(|(at, data)| json!({ "at": at, "data": data })).collect();
+    put(&mut job, "mounts", (!mounts.is_empty()).then_some(Value::Array(mounts)));
     let outputs = match (list(&args.output), args.output_to.as_ref().map(ToString::to_string)) {
         (Some(paths), Some(to)) => Some(json!({ "paths": paths, "to": to })),
         (None, Some(to)) => Some(json!({ "to": to })),

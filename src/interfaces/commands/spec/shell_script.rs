@@ -1,4 +1,4 @@
-//! Warns of shell scripts that would hide a failure. It never changes how they run.
+//! Warns of shell scripts that would hide a failure, and of commands that lack a shell. It never changes how they run.
 
 use starling_model::spec::{Run, group_program, sbatch};
 use starling_model::spec_input::{job_before_upload, split_setup};
@@ -20,7 +20,10 @@ pub fn warnings(document: &[u8]) -> Vec<String> {
             (_, Run::Argv(words)) => {
                 let words: Vec<&str> = words.iter().map(String::as_str).collect();
                 let at = words.windows(2).position(|pair| has_flag(pair[0], 'c'));
-                at.map(|at| check("the command", &words[..=at], words[at + 1])).unwrap_or_default()
+                let mut own =
+                    at.map(|at| check("the command", &words[..=at], words[at + 1])).unwrap_or_default();
+                own.extend(super::literal_variables::warning(&words));
+                own
             }
             (_, Run::Image) => Vec::new(),
         });
@@ -30,7 +33,7 @@ pub fn warnings(document: &[u8]) -> Vec<String> {
     all
 }
 
-fn has_flag(word: &str, flag: char) -> bool {
+pub(super) fn has_flag(word: &str, flag: char) -> bool {
     word.starts_with('-') && !word.starts_with("--") && word.contains(flag)
 }
 

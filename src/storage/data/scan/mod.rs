@@ -22,7 +22,8 @@ use starling_base::TreeId;
 
 pub use self::git::{git_excluded, git_head};
 pub use self::outputs::{
-    ListedOutput, OutputListing, Outputs, Permit, scan_files, scan_outputs, scan_permitted_outputs,
+    ListedOutput, OutputListing, Outputs, Permit, has_new_files, scan_files, scan_outputs,
+    scan_outputs_except, scan_permitted_outputs,
 };
 pub use self::parts::scan_parts;
 use self::report::SkipReport;

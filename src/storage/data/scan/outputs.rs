@@ -24,6 +24,9 @@ use crate::stamp::{changed_at, modified_at};
 /// Holds the private files of a job with mounts. It is `PRIVATE_FOLDER` of the model's `mounts`.
 const MOUNTS_FOLDER: &str = ".starling-mounts";
 
+/// The most entries that [`has_new_files`] looks at.
+const LOOKED_AT_MAX: usize = 1_000;
+
 /// Selects the files of a working folder that are outputs.
 #[derive(Debug, Clone, Copy)]
 pub enum Outputs<'a> {
@@ -34,6 +37,8 @@ pub enum Outputs<'a> {
     ChangedSince(&'a Manifest),
     /// Like `ChangedSince`, with a lower limit on the files outside these folders.
     ChangedSinceWithin(&'a Manifest, Limits, &'a [PathBuf]),
+    /// Like `ChangedSince`, in a folder that began empty.
+    New,
 }
 
 /// Lists and hashes a job's outputs. Blocks.
@@ -60,6 +65,18 @@ pub fn scan_permitted_outputs(
     permit: Option<Permit<'_>>,
     progress: impl Fn(Progress),
 ) -> Result<Scan> {
+    scan_outputs_except(workdir, outputs, &[], limits, permit, progress)
+}
+
+/// Like [`scan_permitted_outputs`], without the files and folders in `except`.
+pub fn scan_outputs_except(
+    workdir: &Path,
+    outputs: Outputs<'_>,
+    except: &[PathBuf],
+    limits: Limits,
+    permit: Option<Permit<'_>>,
+    progress: impl Fn(Progress),
+) -> Result<Scan> {
     let root = open_root(workdir)?;
     // Only the root is checked: a job's own folder normally lies inside a state folder.
     if is_state_folder(root.path()) {
@@ -80,7 +97,14 @@ pub fn scan_permitted_outputs(
             walk.found.retain(|(_, kind)| *kind != Kind::Folder);
             (walk, Some(base))
         }
+        Outputs::New => {
+            let mut walk = Walk::new(root, limits);
+            walk.descend(Path::new(""), &mut OutputFilter { named: false })?;
+            walk.found.retain(|(_, kind)| *kind != Kind::Folder);
+            (walk, None)
+        }
     };
+    walk.found.retain(|(path, _)| !lies_in(except, path));
     walk.found.sort_by_cached_key(|(path, kind)| (path.iter().count(), kind.size().bytes, path.clone()));
     walk.found.dedup_by(|a, b| a.0 == b.0);
     let total = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size())).bytes;
@@ -125,6 +149,42 @@ pub fn scan_permitted_outputs(
 
 fn lies_in(folders: &[PathBuf], path: &Path) -> bool {
     folders.iter().any(|folder| path.starts_with(folder))
+}
+
+/// Whether [`Outputs::New`] would find a regular file outside `except`. It stops at the first one, and says yes if the
+/// folder is too large or unreadable to tell quickly. Blocks.
+pub fn has_new_files(workdir: &Path, except: &[PathBuf]) -> bool {
+    let filter = OutputFilter { named: false };
+    let mut folders = vec![PathBuf::new()];
+    let mut seen = 0;
+    while let Some(folder) = folders.pop() {
+        let absolute = workdir.join(&folder);
+        starling_os::nfs::refresh(&absolute);
+        let entries = match std::fs::read_dir(&absolute) {
+            Ok(entries) => entries,
+            Err(error) if reason(&error) == SkipReason::Missing => continue,
+            Err(_) => return true,
+        };
+        for entry in entries.flatten() {
+            let Ok(kind) = entry.file_type() else { continue };
+            let name = entry.file_name();
+            let path = folder.join(&name);
+            seen += 1;
+            if seen > LOOKED_AT_MAX {
+                return true;
+            }
+            if lies_in(except, &path) || filter.skip(&absolute, &name, kind.is_dir()).is_some() {
+                continue;
+            }
+            if kind.is_file() {
+                return true;
+            }
+            if kind.is_dir() {
+                folders.push(path);
+            }
+        }
+    }
+    false
 }
 
 /// An output that is a file or a link.

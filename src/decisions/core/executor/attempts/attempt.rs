@@ -34,6 +34,9 @@ pub(crate) struct Closed {
     pub(crate) nodes: Option<String>,
     #[serde(default, skip_serializing_if = "Totals::is_empty")]
     pub(crate) totals: Totals,
+    /// Whether the record is to expect the attempt's new files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_new_files: bool,
 }
 
 /// An attempt's durable row.
@@ -106,6 +109,8 @@ pub(crate) struct Attempt {
     pub is_in_place: bool,
     /// Whether the attempt can write to a volume that other clusters do not share.
     pub(crate) writes_volume: bool,
+    /// Whether the attempt has left files that it did not name as outputs.
+    pub(crate) has_new_files: bool,
     /// Whether the attempt's allocation in the site's own queue was allowed to start by itself, and so may have started
     /// before its admission.
     pub(crate) was_cleared: bool,
@@ -149,6 +154,7 @@ impl Attempt {
             owes_tie: false,
             is_in_place: false,
             writes_volume: false,
+            has_new_files: false,
             was_cleared: false,
             rebinding: false,
             busy: false,

@@ -9,6 +9,7 @@ use starling_model::Outcome;
 use starling_model::cause::{Cause, Remark};
 use starling_model::record::attempts::disturbance::Disturbance;
 use starling_model::record::attempts::stop_cause::StopCause;
+use starling_model::record::files::new_files;
 use starling_model::record::trace::{self, SpanNote};
 use starling_model::record::{Change, NOTE_MAX};
 use starling_protocol::api::{AttemptKey, BackendEvent, Event, Table, Unreachable, Write};
@@ -145,6 +146,12 @@ impl Executor {
         }
     }
 
+    pub fn on_new_files(&mut self, key: AttemptKey) {
+        if let Some(attempt) = self.attempts.get_mut(&key) {
+            attempt.has_new_files = true;
+        }
+    }
+
     /// Closes an attempt whose processes are all gone, first on this disk and then in its record.
     pub(crate) fn ended(
         &mut self,
@@ -194,7 +201,11 @@ impl Executor {
         let text = format!("attempt {} ended: {outcome}{words}", key.epoch);
         let started_at = started_at.or(attempt.started_at);
         let nodes = attempt.nodes.clone();
-        attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes, totals });
+        // A peer from before stored files does not expect an ended record to change.
+        let has_new_files = attempt.has_new_files
+            && new_files::are_kept(&attempt.row.spec)
+            && !cx.view.members.values().any(|member| member.predates_files());
+        attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes, totals, has_new_files });
         self.sched.end(&key, cx.now.mono);
         self.allocations.contention.active_at = Some(cx.now.mono);
         self.prefetches.mark_unused(key.job);
@@ -232,7 +243,7 @@ impl Executor {
                     note: closed.note.clone(),
                     nodes: closed.nodes.clone(),
                 };
-                let task = closed.totals.with(key.epoch, change);
+                let task = closed.totals.with(key.epoch, change, closed.has_new_files);
                 cx.propose_in_order(&attempt.row.birth, task, Purpose::Close(key));
             }
             (Phase::Running, _) if !attempt.recorded => {

@@ -32,9 +32,14 @@ impl Totals {
     }
 
     /// The write of the attempt's end.
-    pub(crate) fn with(&self, epoch: Epoch, close: Change) -> Task {
+    pub(crate) fn with(&self, epoch: Epoch, close: Change, has_new_files: bool) -> Task {
         let metrics = (!self.is_unread).then(|| self.metrics.clone());
-        task(Measured { epoch, carrier: Carrier::Change(close), metrics, cost: self.cost })
+        let carrier = if has_new_files {
+            Carrier::Amendment(Amendment::CloseWithNewFiles(Box::new(close)))
+        } else {
+            Carrier::Change(close)
+        };
+        task(Measured { epoch, carrier, metrics, cost: self.cost })
     }
 }
 

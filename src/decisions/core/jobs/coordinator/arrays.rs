@@ -197,9 +197,10 @@ impl Coordinator {
                     self.queue_behind(cx, &record, parent);
                 }
                 // Storing a result is usually quick, so the polling interval that has built up is reset.
-                if let Some(other) = other
-                    .filter(|other| other.state.is_final() && other.result_status() == ResultStatus::Pending)
-                {
+                let is_storing = |other: &JobRecord| {
+                    other.result_status() == ResultStatus::Pending || other.files.copying_outputs()
+                };
+                if let Some(other) = other.filter(|other| other.state.is_final() && is_storing(other)) {
                     // If the job is already in a cluster's own queue, its nodes may be idle by now, so it polls sooner.
                     let ended = if self.was_queued(&job) { other.finished_at } else { None };
                     let age = ended.map_or(AFTER_FIRST, |at| Span::millis(cx.now.wall.0.abs_diff(at.0) / 2));

@@ -407,6 +407,7 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
             old.amend(&Amendment::ExtendGrace { epoch: new.epoch, grace }).as_ref() == Ok(new)
         })
         || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))
+        || tries.iter().any(|change| old.close_with_new_files(change).as_ref() == Ok(new))
         || tries.iter().filter(|change| matches!(change, Change::Free { .. })).any(|free| {
             grace::in_force(&old.spec).is_some_and(|waited| old.free_after(waited, free).as_ref() == Ok(new))
         })

@@ -14,6 +14,8 @@ mod checkpoint_change;
 mod checkpoint_tests;
 mod export;
 mod logs;
+#[doc(hidden)]
+pub mod new_files;
 mod notes;
 mod outputs;
 #[cfg(test)]

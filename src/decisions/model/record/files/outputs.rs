@@ -198,7 +198,7 @@ impl Files {
 }
 
 impl JobRecord {
-    pub(super) fn has_outputs(&self) -> bool {
+    pub(crate) fn has_outputs(&self) -> bool {
         self.spec.files.as_ref().is_some_and(FilesSpec::has_outputs)
     }
 

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use starling_base::{CompactSort, Epoch};
 
-use super::Shortfall;
 use super::assessment::Assessments;
 use super::logs::LogsInRecord;
 use super::notes::{self, NoteKind};
 use super::outputs::{OutputsGap, OutputsHistory, not_handed_over};
+use super::{Shortfall, new_files};
 use crate::cause::{Cause, Remark};
 use crate::files::{Role, StoredTree, TreeCopy};
 use crate::record::extension::RecordPart;
@@ -65,7 +65,7 @@ impl JobRecord {
     /// Whether the job's result can be relied on.
     pub fn result_status(&self) -> ResultStatus {
         if !self.has_run_its_course()
-            || self.files.copying_outputs()
+            || (self.files.copying_outputs() && !new_files::were_left(self))
             || self.files.checkpointing.saving.is_some()
         {
             return ResultStatus::Pending;
@@ -92,6 +92,7 @@ impl JobRecord {
         let harmless = |gap: &OutputsGap| !self.spoils_result(gap) && gap.kind != Shortfall::Absent;
         let losses = self.gaps().into_iter().filter(harmless).map(|gap| gap.why);
         losses
+            .chain(new_files::loss(self))
             .chain(self.doubtful_files())
             .chain(self.part::<InheritedRemarks>().0)
             .chain(self.lasting_remarks())
@@ -170,7 +171,7 @@ impl JobRecord {
             only: kept.clone(),
             except: Vec::new(),
         });
-        trees.into_iter().map(layer).chain(saved).collect()
+        trees.into_iter().map(layer).chain(saved).chain(self.kept_beside_new_files()).collect()
     }
 
     /// Whether replicas should remind clusters of work on the result: a hand-over, copies, or an export.
@@ -188,7 +189,8 @@ impl JobRecord {
         old.add_unmerged(&mut history);
         let mut own = OutputsHistory { has_new_code: self.spec.code() != old.spec.code(), ..self.part() };
         own.unfinished_outputs = old.unfinished_outputs();
-        let lasting = |gap: &&OutputsGap| gap.kind != Shortfall::Absent && old.spoils_result(gap);
+        let lasting =
+            |gap: &&OutputsGap| old.has_outputs() && gap.kind != Shortfall::Absent && old.spoils_result(gap);
         for gap in history.gaps.iter().filter(lasting) {
             let why = format!("in job {}, {}", old.id().short(), gap.why);
             own.add_lost_files(Epoch(0), Shortfall::Dropped, &why, gap.files.clone());

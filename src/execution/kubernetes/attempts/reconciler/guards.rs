@@ -60,6 +60,16 @@ impl AttemptReconciler {
                 answer.may = Some(self.remote().outputs_reported(key, index, &guard, report))
             }
             What::Files(report) if report.is_revised => self.confirm_revision(key, index, &guard),
+            What::Files(report) if report.has_new_files => {
+                if self.has_right(key, index, &guard)
+                    && let Err(error) = starling_supervisor::files::workspace::new_files::note_announced(
+                        &self.dir(key),
+                        index,
+                    )
+                {
+                    tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot note a rank's new files");
+                }
+            }
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Samples(text) => {
                 if self.has_right(key, index, &guard) {

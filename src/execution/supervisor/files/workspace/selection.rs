@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use starling_base::Bytes;
 use starling_base::text::words;
 use starling_data::{
-    Error, ErrorKind, Kind, Limits, Manifest, Outputs, Scan, SkipReason, path_text, scan_permitted_outputs,
+    Error, ErrorKind, Kind, Limits, Manifest, Outputs, Scan, SkipReason, path_text, scan_outputs_except,
 };
+use starling_model::spec::mounts::input_paths;
 use starling_model::spec::sbatch::OutputFiles;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::AttemptKey;
@@ -43,6 +44,10 @@ pub struct OutputSelection {
     /// The files that the job wrote. This list replaces the comparison with `code` if a restart of the machine may have
     /// emptied the code's files, which are not synced.
     pub written: Option<Vec<PathBuf>>,
+    /// The folder began empty and the job names no outputs, so every file counts.
+    pub takes_all: bool,
+    /// The paths that are never outputs, such as those of mounted inputs.
+    pub except: Vec<PathBuf>,
     /// The folders that are kept as the checkpoint.
     pub kept: Vec<PathBuf>,
     /// The limit on all outputs.
@@ -92,7 +97,7 @@ impl OutputSelection {
         }
         let everything = [PathBuf::from(".")];
         let new = self.code.as_ref().map_or(Outputs::Paths(&everything), Outputs::ChangedSince);
-        if let Ok(scan) = scan_permitted_outputs(&self.folder, new, limits, None, |_| {}) {
+        if let Ok(scan) = scan_outputs_except(&self.folder, new, &self.except, limits, None, |_| {}) {
             let files =
                 scan.manifest().entries().iter().filter(|entry| matches!(entry.kind, Kind::File { .. }));
             self.paths.extend(files.map(|entry| entry.path));
@@ -106,9 +111,10 @@ impl OutputSelection {
             Some(written) if self.paths.is_empty() => Outputs::Paths(written),
             _ => self.base().map_or(Outputs::Paths(&self.paths), changed),
         };
-        scan_permitted_outputs(
+        scan_outputs_except(
             &self.folder,
-            outputs,
+            if self.takes_all { Outputs::New } else { outputs },
+            &self.except,
             limits,
             self.readable.as_deref().map(|permit| permit as _),
             |_| {},
@@ -153,7 +159,8 @@ impl OutputSelection {
     }
 
     fn limit_words(&self, path: &Path) -> String {
-        let is_unnamed = self.base().is_some() && !self.kept.iter().any(|kept| path.starts_with(kept));
+        let is_unnamed =
+            self.takes_all || self.base().is_some() && !self.kept.iter().any(|kept| path.starts_with(kept));
         let (limits, which, key) = if is_unnamed {
             (self.unnamed_limits, " for outputs that are not named", "output")
         } else {
@@ -214,6 +221,8 @@ pub fn select(
         code: code.or_else(|error| if needs_code { Err(error) } else { Ok(None) })?,
         written,
         paths: output_names::fill_in(&dir, &paths),
+        takes_all: false,
+        except: input_paths(spec),
         kept: kept(spec),
         limits,
         unnamed_limits,

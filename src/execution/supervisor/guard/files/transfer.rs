@@ -20,6 +20,7 @@ use starling_os::clock;
 use super::courier::{self, FAILURE, PAUSE, SEND_PATIENCE, STEP_VARIABLE, Step};
 use crate::attempts::folder::{Ended, read_json, write_json};
 use crate::files::channel::{OutputsReport, TRANSFERS, TransferReport, Transfers};
+use crate::files::workspace::new_files;
 use crate::guard::remote::What;
 use crate::guard::{Guard, code_of, own_log};
 use crate::queues::revision::Revision;
@@ -102,8 +103,21 @@ impl Guard {
         }
     }
 
+    /// Tells the peer, before the end, if a job that asks for no outputs has left files in a folder that was made for
+    /// it. Returns whether the peer now expects them.
+    pub(crate) fn announce_new_files(&mut self, outcome: &Outcome) -> bool {
+        let Some(transfers) = &self.transfers else { return false };
+        // A job that was stopped runs again, and only the files of its last attempt are kept.
+        let has_files = transfers.keeps_new_files
+            && !matches!(outcome, Outcome::Stopped(_))
+            && self.spec.workdir == self.dir.run()
+            && new_files::are_in(&self.spec.workdir, &transfers.except);
+        let report = TransferReport { has_new_files: true, ..TransferReport::default() };
+        has_files && self.asker.as_mut().is_some_and(|asker| asker.confirm(What::Files(report)).is_some())
+    }
+
     /// Sends the last snapshots, and then the outputs.
-    pub(crate) fn send_files(&mut self, ended: &Ended) {
+    pub(crate) fn send_files(&mut self, ended: &Ended, has_new_files: bool) {
         if ended.started_at.is_none() {
             return;
         }
@@ -121,8 +135,33 @@ impl Guard {
         let is_heard = !lost_lease
             || self.asker.as_mut().is_some_and(|asker| asker.confirm(What::Ended(ended.clone())).is_some());
         if is_heard && (has_outputs || has_checkpoints) {
-            self.send_outputs(ended, has_outputs);
+            self.send_outputs(ended, has_outputs || has_new_files);
+        } else if has_new_files {
+            self.send_new_files(ended);
         }
+    }
+
+    /// Sends files that nobody asked for. The pod waits neither for an absent peer nor for its gang.
+    fn send_new_files(&mut self, ended: &Ended) {
+        if self.asker.as_mut().and_then(|asker| asker.confirm(What::Ended(ended.clone()))).is_none() {
+            return;
+        }
+        let report = self.run_sender();
+        if let Some(asker) = &mut self.asker {
+            asker.confirm(What::Outputs(report));
+        }
+    }
+
+    /// Runs the child that sends the outputs, and returns the last report on them.
+    fn run_sender(&mut self) -> OutputsReport {
+        // A pod that is being deleted uses its remaining seconds, unless the peer has forgotten the attempt.
+        let unwanted = |guard: &mut Self| {
+            guard.told_to_end() && guard.asker.as_mut().and_then(|asker| asker.confirm(What::Ask)).is_none()
+        };
+        let failure = self.run_child(Step::Send, unwanted).err();
+        let note =
+            failure.map(|why| words(&format!("the pod could not send the outputs: {why}"), NOTE_BYTES_MAX));
+        OutputsReport { note, done: true, ..OutputsReport::default() }
     }
 
     /// Sends the outputs, but only once the peer has confirmed the end: then a failed transfer cannot make the
@@ -131,14 +170,12 @@ impl Guard {
         if !self.report_end(ended, None) {
             return;
         }
-        // A pod that is being deleted uses its remaining seconds, unless the peer has forgotten the attempt.
-        let unwanted = |guard: &mut Self| {
-            guard.told_to_end() && guard.asker.as_mut().and_then(|asker| asker.confirm(What::Ask)).is_none()
+        let report = if has_outputs {
+            self.run_sender()
+        } else {
+            OutputsReport { done: true, ..OutputsReport::default() }
         };
-        let failure = if has_outputs { self.run_child(Step::Send, unwanted).err() } else { None };
-        let note =
-            failure.map(|why| words(&format!("the pod could not send the outputs: {why}"), NOTE_BYTES_MAX));
-        self.report_end(ended, Some(OutputsReport { note, done: true, ..OutputsReport::default() }));
+        self.report_end(ended, Some(report));
     }
 
     /// Whether the scheduler has sent SIGTERM at any time.

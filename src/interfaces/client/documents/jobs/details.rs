@@ -141,7 +141,9 @@ impl JobDetails {
         let has_result = job.done || record.result_status() != ResultStatus::Pending;
         let status = has_result.then(|| match job.outputs_state() {
             OutputsState::Lost => ResultStatus::Incomplete("the outputs are lost".into()),
-            OutputsState::Copying => ResultStatus::Pending,
+            OutputsState::Copying if !starling_model::record::files::new_files::were_left(record) => {
+                ResultStatus::Pending
+            }
             _ if is_cut_off => {
                 ResultStatus::Incomplete("the cluster that has its last save cannot be reached".into())
             }
@@ -265,9 +267,9 @@ impl JobDetails {
 
     /// Whether the job has ended, and nothing of its result is still being stored.
     pub fn is_settled(&self) -> bool {
-        self.done
-            && self.result != Some(ResultState::Pending)
-            && self.outputs_state() != OutputsState::Copying
+        // New files that nobody asked to keep may still be copied when the result is known. Older peers give no result.
+        let is_copying = self.result.is_none() && self.outputs_state() == OutputsState::Copying;
+        self.done && self.result != Some(ResultState::Pending) && !is_copying
     }
 
     /// Whether something is missing from its result.

@@ -183,6 +183,7 @@ pub async fn check_command(
     let hint = "--workdir . uploads this folder";
     // The old job's outputs or its setup may provide the file.
     let has_nothing = old.files.as_ref().is_none_or(|files| !files.has_outputs())
+        && job.files.as_ref().is_none_or(|files| files.outputs.is_none())
         && starling_model::spec_input::split_setup(&old.run).0.is_none();
     if has_nothing && named_files::fails_without_folder(ctx, &document, Path::new(".")).await.is_some() {
         return Err(Failure::usage(format!("the job runs {file:?}, but has no uploaded code"), hint));

@@ -84,8 +84,18 @@ fn outputs(api: &Api, record: &JobRecord) -> ApiResult<Vec<ResultLayer>> {
             let hint = format!("name one of them, as {id}.INDEX or {id}.GROUP");
             none(format!("each job of {id} has its own outputs"), &hint)
         }
+        OutputsState::NotKept
+            if !job.done && starling_model::record::files::new_files::are_kept(&record.spec) =>
+        {
+            none(
+                format!("job {id} has no outputs yet, because its new files are kept when it ends"),
+                &format!("wait for that with `starling wait {id}`"),
+            )
+        }
         OutputsState::NotKept => none(
-            format!("job {id} keeps no outputs, because it has no uploaded folder and names none"),
+            format!(
+                "job {id} keeps no outputs, because it names none and left no files in a working folder that Starling made"
+            ),
             "submit it with --output PATH, or with outputs: in its job file",
         ),
         OutputsState::Empty | OutputsState::Stored => {

@@ -380,6 +380,10 @@ fn is_storing(api: &Api, job: &JobRecord) -> bool {
         |stored: &StoredTree| !stored.copies.iter().any(|copy| copy.confirmed || copy.problem.is_some());
     let outputs = job.files.trees.iter().filter(|stored| matches!(stored.role, Role::Outputs(_)));
     let newest = job.files.checkpoints().next_back().map(|(_, stored)| stored);
+    // A job that goes on from a checkpoint does not get the new files that nobody asked to keep.
+    if newest.is_some() && starling_model::record::files::new_files::were_left(job) {
+        return job.files.checkpointing.saving.is_some() || newest.is_some_and(is_on_its_way);
+    }
     job.files.checkpointing.saving.or(job.files.collecting).is_some()
         || outputs.chain(newest).any(is_on_its_way)
 }

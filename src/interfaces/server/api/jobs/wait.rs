@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{JobId, Span};
-use starling_client::documents::{JobDetails, WaitDetails};
+use starling_client::documents::{JobDetails, OutputsState, WaitDetails};
 use starling_protocol::api::{ClientError, Event};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -21,6 +21,8 @@ use crate::api::{Api, ApiError, ApiResult};
 
 const WAIT_MAX: Span = Span::secs(600);
 const WAIT_DEFAULT: Span = Span::secs(60);
+/// How long the answer waits for new files that nobody asked to keep, so that it can usually say what became of them.
+const NEW_FILES_WITHIN: Duration = Duration::from_secs(5);
 
 /// The query of a wait, whose `timeout` is a duration such as `30s`.
 #[derive(Deserialize)]
@@ -46,6 +48,7 @@ pub async fn wait(
     // The record is polled with a growing pause, because events may be lost. An event only ends a pause early.
     let mut pause = Duration::from_millis(250);
     let mut has_seen_end = false;
+    let mut settled_at = None;
     loop {
         let document = match current_document(&api, job).await {
             Ok(document) => document,
@@ -59,7 +62,10 @@ pub async fn wait(
             }
             Err(error) => return Err(error),
         };
-        if document.is_settled() || Instant::now() >= deadline {
+        let is_over = document.is_settled()
+            && (!is_storing_new_files(&document)
+                || settled_at.get_or_insert_with(Instant::now).elapsed() >= NEW_FILES_WITHIN);
+        if is_over || Instant::now() >= deadline {
             return Ok(Json(document.into()));
         }
         if document.done && !has_seen_end {
@@ -71,6 +77,11 @@ pub async fn wait(
         let _ = tokio::time::timeout_at(until, next_event_of(&mut events, job)).await;
         pause = (pause * 2).min(Duration::from_secs(2));
     }
+}
+
+fn is_storing_new_files(settled: &JobDetails) -> bool {
+    let files = settled.files.as_ref();
+    files.is_some_and(|files| files.outputs_state == OutputsState::Copying && files.outputs_problem.is_none())
 }
 
 async fn current_document(api: &Api, job: JobId) -> ApiResult<JobDetails> {

@@ -18,7 +18,7 @@ impl Api {
             grace::update_remark(&view, record, note);
         }
         if let Some(files) = job.files.as_mut()
-            && record.spec.files.is_some()
+            && (record.spec.files.is_some() || starling_model::record::files::new_files::were_left(record))
         {
             files.observe(record, &view, wall_now());
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use starling_client::documents::OutputsState;
 use starling_model::mesh::feature::Feature;
+use starling_model::record::files::new_files;
 use starling_model::spec::after::{After, On};
 use starling_model::spec::files::Restriction;
 use starling_model::spec::job_input::{JOB_PREFIX, source_of};
@@ -30,6 +31,10 @@ pub(crate) async fn resolve(api: &Api, lookups: &SubmitLookups, spec: &mut JobSp
         check(api, &source).and_then(|()| narrow(spec, &source.spec)).map_err(refused)?;
         let written = std::mem::replace(&mut spec.data[index], resolved.clone());
         rename(&mut spec.data_sizes, &written, &resolved);
+        for mount in spec.requirements.mounts.iter_mut().filter(|mount| mount.data.as_ref() == Some(&written))
+        {
+            mount.data = Some(resolved.clone());
+        }
         if let Some(files) = &mut spec.files {
             rename(&mut files.stage, &written, &resolved);
         }
@@ -105,7 +110,17 @@ fn check(api: &Api, source: &JobRecord) -> Result<(), String> {
     if !job.groups.is_empty() {
         return Err(format!("has groups; name one of them, as job:{id}.GROUP"));
     }
-    Err(match job.outputs_state() {
+    if let Some(why) = new_files::loss(source) {
+        return Err(format!("has incomplete outputs: {why}"));
+    }
+    let mut state = job.outputs_state();
+    if new_files::are_kept(&source.spec) && !source.spec.options().checkpoint_paths.is_empty() {
+        // Its new files would lack the folders that its checkpoint has.
+        state = OutputsState::NotKept;
+    } else if new_files::are_kept(&source.spec) && !job.done {
+        state = OutputsState::Pending;
+    }
+    Err(match state {
         OutputsState::NotKept => {
             "keeps no outputs; submit it with --output PATH, or with outputs: in its job file".into()
         }

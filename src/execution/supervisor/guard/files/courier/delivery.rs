@@ -145,8 +145,33 @@ impl FileDelivery {
             .map(drop)
     }
 
+    /// Sends the files of a job that asks for no outputs. What is missing of them keeps no folder on this machine.
+    fn send_new_files(&self, courier: &Courier) -> anyhow::Result<()> {
+        if courier.dir.file(SENT).exists() || !self.workspace.has_new_files(self.key) {
+            return Ok(());
+        }
+        let send = || -> anyhow::Result<()> {
+            let Transfers { limits, with_times, .. } = &self.transfers;
+            for selection in self.workspace.select_new_files(self.key, &self.job, *limits, *with_times)? {
+                courier.send_selection(selection)?;
+            }
+            Ok(())
+        };
+        let Err(error) = send() else { return Ok(()) };
+        if error.downcast_ref::<Error>().is_some_and(|error| error.kind == ErrorKind::Network) {
+            return Err(error);
+        }
+        let note = Some(words(&format!("its new files could not be sent: {error}"), NOTE_BYTES_MAX));
+        // If this fails, the peer has forgotten the attempt or finds that the files have not come.
+        let _ = courier.say(What::Outputs(OutputsReport { note, done: true, ..Default::default() }));
+        Ok(())
+    }
+
     /// Sends the outputs, and returns whether nothing was left out.
     fn send_outputs(&self, courier: &Courier) -> anyhow::Result<bool> {
+        if self.transfers.keeps_new_files {
+            return self.send_new_files(courier).map(|()| true);
+        }
         let Transfers { outputs, limits, unnamed_limits, .. } = &self.transfers;
         if !self.job.files.as_ref().is_some_and(|files| files.has_outputs())
             || courier.dir.file(SENT).exists()

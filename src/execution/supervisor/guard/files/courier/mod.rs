@@ -321,7 +321,11 @@ impl Courier {
     }
 
     fn send(&self) -> anyhow::Result<()> {
-        let Transfers { code, outputs, limits, unnamed_limits, .. } = &self.transfers;
+        let Transfers { code, outputs, except, limits, unnamed_limits, with_times, .. } = &self.transfers;
+        if self.transfers.keeps_new_files {
+            let all = OutputSelection::of_new_files(self.spec.workdir.clone(), except, *limits, *with_times);
+            return self.send_selection(all).map(drop);
+        }
         let read = || anyhow::Ok(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?);
         let code = match code {
             Some(_) if outputs.is_empty() => Some(read()?),
@@ -332,11 +336,13 @@ impl Courier {
             paths: output_names::fill_in(&self.dir, outputs),
             code,
             written: None,
+            takes_all: false,
+            except: except.clone(),
             kept: self.kept(),
             limits: *limits,
             unnamed_limits: unnamed_limits.unwrap_or(*limits),
             readable: None,
-            with_times: self.transfers.with_times,
+            with_times: *with_times,
         };
         self.send_selection(selection).map(drop)
     }
@@ -356,7 +362,7 @@ impl Courier {
         let selected = selection.scan()?;
         // A pod's files vanish with it, so those over the lower limit, which is for unnamed outputs, are sent too and
         // stay at the peer.
-        let has_more = selected.is_over_limit && outputs.is_empty();
+        let has_more = selected.is_over_limit && outputs.is_empty() && !selection.takes_all;
         let all = if has_more { selection.scan_within(*limits, *limits).ok() } else { None };
         let all = all.filter(|all| !all.skipped().iter().any(|path| path.reason.is_loss()));
         let scan = Some(selected.scan).filter(|scan| scan.manifest().files() > 0);
@@ -370,7 +376,10 @@ impl Courier {
             done: false,
         };
         let peer = self.connect()?;
-        patiently(outlasting(SEND_PATIENCE, &self.spec), |moved| {
+        // A pod must not keep its GPUs for long because of files that nobody asked for.
+        let patience =
+            if selection.takes_all { FETCH_PATIENCE } else { outlasting(SEND_PATIENCE, &self.spec) };
+        patiently(patience, |moved| {
             self.say(What::Outputs(report.clone()))?;
             let push = |scan: &Scan| self.runtime.block_on(peer.push(scan, moved.watch())).map(drop);
             // The pod has the only copy, so it also waits for room on the peer's disk.
