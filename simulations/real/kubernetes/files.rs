@@ -73,6 +73,16 @@ pub fn a_pod_finds_its_mounts() {
     assert_eq!(text(&fetch(&laptop, &kube.state, &id).join("out/answer")), "same");
 }
 
+pub fn a_pod_sends_new_files_that_nobody_asked_for() {
+    let (_runtime, ground) = Ground::with_runtime();
+    let (kube, laptop) = peer_and_laptop(&ground);
+    let spec = "nodes: 2\nrun: test $RANK = 0 || echo weights >model\n";
+    let id = submit_file(&laptop.join("project"), &kube.state, "job.yaml", spec);
+    let job = settled(&kube.state, &id);
+    assert_eq!(job["state"], "succeeded", "{job:#}");
+    assert_eq!(text(&fetch(&laptop, &kube.state, &id).join("model")), "weights");
+}
+
 pub fn the_outputs_of_a_failed_gang_are_merged() {
     let (_runtime, ground) = Ground::with_runtime();
     let (kube, laptop) = peer_and_laptop(&ground);

@@ -100,6 +100,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::a_training_script_runs_and_its_results_outlive_the_cluster,
     files::an_sbatch_script_gets_its_variables_and_returns_its_output_file,
     files::a_pod_finds_its_mounts,
+    files::a_pod_sends_new_files_that_nobody_asked_for,
     files::the_outputs_of_a_failed_gang_are_merged,
     inside::a_gang_connects_to_another_job: Long,
     inside::roles_with_different_images_reach_their_master: Long,

@@ -16,6 +16,18 @@ pub fn a_training_script_runs_and_its_results_come_back(ground: &mut Ground) {
     is_cleaned(&peer.state.join("slurm/work"));
 }
 
+pub fn the_nodes_of_a_gang_leave_new_files_that_nobody_asked_for(ground: &mut Ground) {
+    let laptop = ground.folder("new-files");
+    let (mesh, ..) = ground.mesh();
+    let loc = &mesh.loc.state;
+    let spec = "nodes: 2\nplacement: {clusters: [beta]}\nrun: echo $RANK >rank-$RANK\n";
+    let id = submit_file(&laptop.join("project"), loc, "job.yaml", spec);
+    let job = settled(loc, &id);
+    assert_eq!(job["state"], "succeeded", "{job:#}");
+    let results = fetch(&laptop, loc, &id);
+    assert_eq!(["rank-0", "rank-1"].map(|name| text(&results.join(name))), ["0", "1"]);
+}
+
 pub fn a_skypilot_task_finds_its_mounts_on_every_node(ground: &mut Ground) {
     let laptop = ground.folder("skypilot");
     let (mesh, ..) = ground.mesh();

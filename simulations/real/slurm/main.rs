@@ -112,6 +112,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     images::images_run_through_apptainer: Long,
     datasets::a_gang_reads_awaited_and_streamed_datasets,
     files::a_training_script_runs_and_its_results_come_back,
+    files::the_nodes_of_a_gang_leave_new_files_that_nobody_asked_for,
     files::a_skypilot_task_finds_its_mounts_on_every_node,
     files::the_ranks_of_a_failed_gang_leave_their_outputs,
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,

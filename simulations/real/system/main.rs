@@ -49,6 +49,7 @@ mod login_nodes;
 mod logs;
 mod long_queue;
 mod neighbours;
+mod new_files;
 mod node_metrics;
 mod nodes;
 mod object_storage;

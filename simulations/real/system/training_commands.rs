@@ -215,7 +215,8 @@ fn a_job_reads_the_outputs_of_another() {
     let reader = project.submit("run --cluster beta --data job:train --setup true -- sh test.sh");
     let bare = project.submit(&format!("run --after {reader} -- true"));
     let array = project.submit("run --hold --array 2 -- sh train.sh");
-    project.expect(&format!("run --data job:{bare} -- true"), 2, "keeps no outputs");
+    let saver = project.submit("run --hold --checkpoint saves -- true");
+    project.expect(&format!("run --data job:{saver} -- true"), 2, "keeps no outputs");
     project.expect(&format!("run --data job:{array} -- true"), 2, "is an array");
     project.run("job train release").ok();
     said(project.state(), &reader, "found 1 77 last results");

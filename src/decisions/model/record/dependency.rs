@@ -73,16 +73,8 @@ impl JobRecord {
         if after.on != On::Ok {
             return DependencyStatus::Met;
         }
-        // New files that nobody asked to keep concern only a job that reads them.
-        if self.input_from(after).is_some() && new_files::were_left(other) {
-            if let Some(why) = new_files::loss(other) {
-                return unmet(format!("the outputs of job {id} are incomplete: {why}"));
-            }
-            if other.files.copying_outputs() {
-                return DependencyStatus::Waiting;
-            }
-        }
-        match other.result_status() {
+        let is_read = self.input_from(after).is_some();
+        match if is_read { new_files::status_for_reader(other) } else { other.result_status() } {
             ResultStatus::Pending => DependencyStatus::Waiting,
             ResultStatus::Incomplete(_) if other.result_may_complete() => DependencyStatus::Waiting,
             ResultStatus::Incomplete(why) => unmet(format!("the result of job {id} is incomplete: {why}")),

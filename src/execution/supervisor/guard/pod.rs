@@ -195,6 +195,21 @@ mod tests {
     }
 
     #[test]
+    fn a_spec_that_only_keeps_new_files_has_a_version_that_older_guards_run() {
+        let mut stored: Value = serde_json::from_str(include_str!("fixtures/spec-2.json")).expect("JSON");
+        stored["version"] = 1.into();
+        stored["files"] = serde_json::json!({
+            "code": null, "outputs": [], "keeps_new_files": true, "except": ["data"],
+            "limits": {"bytes": 9, "files": 9}, "certificate": "",
+        });
+        let (spec, transfers) = parse_spec(stored.clone()).expect("it is read");
+        assert!(transfers.as_ref().is_some_and(|files| files.keeps_new_files));
+        let written = spec_text(&spec, transfers.as_ref()).expect("text");
+        assert_eq!(serde_json::from_str::<Value>(&written).expect("JSON"), stored);
+        assert_eq!(serde_json::from_value::<GuardSpec>(stored).expect("an older guard reads it"), spec);
+    }
+
+    #[test]
     fn a_spec_with_secrets_has_version_3_with_and_without_files() {
         let stored: Value = serde_json::from_str(include_str!("fixtures/spec-3.json")).expect("JSON");
         let (spec, transfers) = parse_spec(stored.clone()).expect("version 3 is read");

@@ -15,7 +15,7 @@ use starling_model::resources::drivers::{self, Drivers, Versions};
 use starling_model::resources::energy::EnergyReport;
 use starling_peering::gossip::Facet;
 use starling_peering::mesh::Mesh;
-use starling_protocol::api::{AttemptKey, NodesNews};
+use starling_protocol::api::NodesNews;
 use starling_protocol::data::{DataEvent, Measurement};
 use starling_protocol::{BackendEvent, Input};
 use tokio::sync::{mpsc, watch};
@@ -121,13 +121,8 @@ impl BackendEvents {
             if let BackendEvent::Ended { outcome: outcome @ Outcome::NotStarted(_), .. } = &mut event {
                 self.give_back_on_full_disk(outcome).await;
             }
-            if let BackendEvent::Ended { key, outcome, .. } = &event
-                && !matches!(outcome, Outcome::NotStarted(_) | Outcome::Refused(_))
-            {
-                self.tell_of_new_files(*key).await;
-            }
             self.replicas.hear(&event);
-            let samples = self.measure(&event).await;
+            let (samples, ()) = tokio::join!(self.measure(&event), self.tell_of_new_files(&event));
             self.monitor.hear(&mut event, samples.as_ref());
             if let BackendEvent::Nodes(news) = event {
                 let racks = self.backend.racks();
@@ -209,7 +204,11 @@ impl BackendEvents {
     }
 
     /// The core must know before the end whether an attempt has left files, so that one write records both.
-    async fn tell_of_new_files(&self, key: AttemptKey) {
+    async fn tell_of_new_files(&self, event: &BackendEvent) {
+        let BackendEvent::Ended { key, ref outcome, .. } = *event else { return };
+        if matches!(outcome, Outcome::NotStarted(_) | Outcome::Refused(_)) {
+            return;
+        }
         let Some(workspace) = self.backend.workspace() else { return };
         let look = tokio::task::spawn_blocking(move || workspace.has_new_files(key));
         // In doubt, storing the files finds out whether there are any.

@@ -7,7 +7,7 @@
 use starling_base::Epoch;
 
 use super::outputs::OutputsHistory;
-use super::{AttemptOutputs, ResultLayer, Shortfall};
+use super::{AttemptOutputs, ResultLayer, ResultStatus, Shortfall};
 use crate::files::Role;
 use crate::record::{Change, Refused};
 use crate::spec::files::FilesSpec;
@@ -39,6 +39,15 @@ pub fn loss(record: &JobRecord) -> Option<String> {
     let history = record.part::<OutputsHistory>();
     let has_loss = history.lost.is_some() || history.gaps.iter().any(|gap| gap.kind == Shortfall::Dropped);
     if has_loss { record.files.outputs_note.clone() } else { None }
+}
+
+/// A job's result for one that reads its outputs. For anyone else, new files are no part of the result.
+pub fn status_for_reader(record: &JobRecord) -> ResultStatus {
+    match loss(record) {
+        Some(why) => ResultStatus::Incomplete(why),
+        None if record.files.copying_outputs() => ResultStatus::Pending,
+        None => record.result_status(),
+    }
 }
 
 /// The report of new files of which none is stored.
@@ -100,7 +109,7 @@ mod tests {
     use crate::consistency::linear::job::one_change;
     use crate::record::dependency::DependencyStatus;
     use crate::record::extension::Amendment;
-    use crate::record::files::{OutputsChange, ResultStatus};
+    use crate::record::files::OutputsChange;
     use crate::record::resume::spec_to_resume;
     use crate::spec::after::{After, On};
 

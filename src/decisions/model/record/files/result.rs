@@ -84,7 +84,10 @@ impl JobRecord {
     /// Whether nothing is missing but files that their cluster is still trying to store.
     pub(crate) fn result_may_complete(&self) -> bool {
         let is_curable = |gap: &OutputsGap| gap.kind == Shortfall::LeftBehind || !self.spoils_result(gap);
-        self.unstored_snapshot().is_none() && self.cut_files().is_none() && self.gaps().iter().all(is_curable)
+        self.unstored_snapshot().is_none()
+            && self.cut_files().is_none()
+            && new_files::loss(self).is_none()
+            && self.gaps().iter().all(is_curable)
     }
 
     /// What earlier attempts may have lost without making the result incomplete.
