@@ -131,3 +131,17 @@ fn cancelling_an_array_cancels_its_stand_ins() {
     project.run(&format!("cancel {id}")).ok();
     project.expect(&format!("wait {id}"), 1, "1 were cancelled");
 }
+
+#[test]
+fn a_trial_is_forked_with_another_value_and_keeps_its_place() {
+    let project = Project::on([Plan::new("alpha")]);
+    project.write("train.sh", format!("{STEP}; echo step $n with $1 and $2"));
+    let id =
+        project.submit("run --sweep lr=1 --sweep seed=1 --checkpoint results -- sh train.sh {lr} {seed}");
+    project.expect(&format!("wait {id}"), 0, "succeeded");
+    project.expect(&format!("resume {id}.0 --fork --sweep lr=5 --name low -f"), 0, "step 2 with 5 and 1");
+    assert_eq!(show(&project, "low")["parameters"], json!({ "lr": "5", "seed": "1" }));
+    project.expect("rerun low --sweep seed=7 -f", 0, "step 1 with 5 and 7");
+    let trials = project.run(&format!("--json jobs --array {id}")).ok().json();
+    assert_eq!(trials["jobs"][0]["parameters"]["lr"], "1");
+}

@@ -17,6 +17,14 @@ use crate::spec::after::{After, On};
 use crate::spec::array::ArraySpec;
 use crate::spec::{JobSpec, limits};
 
+/// The variable in which an array's jobs find its id.
+const ARRAY_ID: &str = "STARLING_ARRAY_JOB_ID";
+
+/// The array that made this spec, or the spec of the job that this one comes from.
+pub fn array_behind(spec: &JobSpec) -> Option<JobId> {
+    spec.env.get(ARRAY_ID)?.parse().ok()
+}
+
 impl On {
     /// Whether a job that ended in this state satisfies the dependency.
     pub fn met_by(self, state: JobState) -> bool {
@@ -171,7 +179,7 @@ impl JobRecord {
             ("STARLING_ARRAY_COUNT", array.len().to_string()),
             ("STARLING_ARRAY_MIN", least.to_string()),
             ("STARLING_ARRAY_MAX", most.to_string()),
-            ("STARLING_ARRAY_JOB_ID", self.id().to_string()),
+            (ARRAY_ID, self.id().to_string()),
         ] {
             env.insert(name.into(), value);
         }

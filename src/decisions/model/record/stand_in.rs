@@ -9,7 +9,7 @@ use starling_base::JobId;
 use super::Birth;
 use super::array::{ArrayState, End};
 use super::dependency::DependencyStatus;
-use super::extension::RecordPart;
+use super::extension::{Amendment, RecordPart};
 use crate::spec::after::{After, On};
 use crate::{JobRecord, JobState};
 
@@ -69,6 +69,17 @@ pub fn successor(job: &JobRecord) -> Option<Birth> {
 pub(super) fn note_successor(job: &mut JobRecord, successor: &Birth) {
     job.note_resumed_as(successor.id());
     job.set_part(&Successor(Some(successor.clone())));
+}
+
+/// The newest amendments by which other jobs may have entered themselves into this record.
+pub(crate) fn links(job: &JobRecord) -> impl Iterator<Item = Amendment> {
+    let links = [
+        job.resumed_as().map(Amendment::ResumedAs),
+        successor(job).map(|birth| Amendment::Successor(Box::new(birth))),
+        has_stand_ins(job).then_some(Amendment::HasStandIns),
+        super::fork::forks(job).pop().map(Amendment::Forked),
+    ];
+    links.into_iter().flatten()
 }
 
 fn count_of(state: &mut ArrayState, ended: JobState) -> &mut u32 {

@@ -3,6 +3,7 @@
 //! The array's record has the [`Sweep`] and the job as it was written. A trial's record has only its own
 //! [`parameters`], and their values in place of each `{name}`, so backends know nothing of sweeps.
 
+pub mod change;
 pub(crate) mod fill;
 mod placeholders;
 pub mod script;

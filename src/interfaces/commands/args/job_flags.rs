@@ -26,7 +26,7 @@ pub struct RunFlags {
     /// Every value of `--checkpoint`.
     #[arg(skip)]
     pub checkpoints: Vec<String>,
-    /// Every value of `--sweep`, which only `run` has.
+    /// Every value of `--sweep`, which `shell` does not have.
     #[arg(skip)]
     pub sweep: Vec<String>,
     /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
@@ -91,7 +91,7 @@ impl RunFlags {
             .mut_arg("gpus", |flag| flag.value_parser(super::gpu_count_with_model).help(gpus))
     }
 
-    /// Adds `--sweep`, which the commands that share the other flags of `run` do not have.
+    /// Adds `--sweep`, which `shell` does not have.
     pub fn add_sweep(run: clap::Command) -> clap::Command {
         let flag = clap::Arg::new("sweep").long("sweep").value_name("NAME=VALUES").action(ArgAction::Append);
         run.arg(flag.help(SWEEP_HELP))

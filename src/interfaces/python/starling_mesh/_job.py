@@ -190,3 +190,8 @@ class Job(HasId):
         """
         words = [self._id_to_change(), *command_words(command)]
         return Job(self._command, submit(self._command, "resume", options, words))
+
+    def rerun(self, command: str | Sequence[Value] = (), **options: Option) -> Job:
+        """Runs the job again from the beginning, and returns the new job. It takes what `resume` takes."""
+        words = [self._id_to_change(), *command_words(command)]
+        return Job(self._command, submit(self._command, "rerun", options, words))

@@ -16,7 +16,7 @@ use crate::record::edit::Edit;
 use crate::record::extension::Amendment;
 use crate::record::files::{CheckpointChange, DropCause, FilesChange, SmallLogs, Snapshot};
 use crate::record::groups::GroupsChange;
-use crate::record::{CancelIntent, Change, Checkpoint, Refused, fork, stand_in};
+use crate::record::{CancelIntent, Change, Checkpoint, Refused, stand_in};
 use crate::spec::{grace, origin};
 use crate::{JobRecord, JobState};
 
@@ -349,13 +349,7 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         tries.extend([ArrayChange::Met { which }, unmet].map(Change::Array));
     }
     let installed = old.installed().is_some_and(|first| first == *new);
-    let links = [
-        new.resumed_as().map(Amendment::ResumedAs),
-        stand_in::successor(new).map(|birth| Amendment::Successor(Box::new(birth))),
-        stand_in::has_stand_ins(new).then_some(Amendment::HasStandIns),
-        fork::forks(new).pop().map(Amendment::Forked),
-    ];
-    let resumed = links.iter().flatten().any(|link| old.amend(link).as_ref() == Ok(new));
+    let resumed = stand_in::links(new).any(|link| old.amend(&link).as_ref() == Ok(new));
     installed
         || resumed
         || (old.retention() != new.retention()

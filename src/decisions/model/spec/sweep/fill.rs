@@ -65,6 +65,13 @@ pub(crate) fn carry_over(old: &JobSpec, new: &mut JobSpec) -> Result<(), String>
     Ok(())
 }
 
+/// An array's spec with these values in place of its placeholders.
+pub(super) fn filled_with(array: &JobSpec, parameters: &Parameters) -> Result<JobSpec, String> {
+    let mut spec = array.clone();
+    checked_fill(&mut spec, parameters, &[])?;
+    Ok(spec)
+}
+
 /// The first parameter that has a placeholder in this text.
 pub(crate) fn first_used(text: &str, sweep: &Sweep) -> Option<String> {
     let mut findings = Findings::default();

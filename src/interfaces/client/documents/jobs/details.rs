@@ -56,7 +56,7 @@ pub struct JobDetails {
     /// The job from whose checkpoint this one branches off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forked_from: Option<JobId>,
-    /// That job's name for the checkpoint, such as `1.3`.
+    /// The parent's name for that checkpoint, such as `1.3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forked_at: Option<String>,
     /// The newest 32 jobs that branch off from this one, the oldest of them first.
@@ -439,6 +439,9 @@ pub struct ResumeRequest {
     /// job's, `null` removes a key, and any other value replaces the old one.
     #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
     pub changes: serde_json::Map<String, serde_json::Value>,
+    /// For a trial of a sweep: new values of its parameters, such as `{"lr": "1e-5"}`.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub parameters: std::collections::BTreeMap<String, String>,
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use clap::{ArgMatches, Args, Command, Error};
 use serde_json::{Map, Value, json};
 use starling_client::documents::{JobDetails, ResumeRequest};
 use starling_model::JobSpec;
+use starling_model::spec::sweep::Axis;
 use starling_os::say;
 
 use crate::args::{RunArgs, RunFlags};
@@ -71,7 +72,9 @@ pub struct Order {
 }
 
 fn with_flags_of_run(command: Command) -> Command {
-    let command = RunFlags::add_to(RunArgs::augment_args(Job::augment_args(command)))
+    let sweep = "For a trial of a sweep: give a parameter another value, as in lr=1e-5 (repeatable)";
+    let command = RunFlags::add_sweep(RunFlags::add_to(RunArgs::augment_args(Job::augment_args(command))))
+        .mut_arg("sweep", |arg| arg.value_name("NAME=VALUE").help(sweep))
         .mut_arg("command", |arg| arg.required(false));
     let command =
         REWORDED.iter().fold(command, |command, (id, help)| command.mut_arg(id, |arg| arg.help(*help)));
@@ -136,6 +139,14 @@ pub fn request(args: &RunArgs, flags: &RunFlags, old: Option<&JobSpec>) -> Resul
     request.max_runtime = args.max_runtime.take();
     request.memory = args.memory.take();
     request.retries = args.retries.take();
+    for text in &flags.sweep {
+        let is_one = |value: &str| !value.contains(',') && Axis::range(value).is_none();
+        let Some((name, value)) = text.split_once('=').filter(|(_, value)| is_one(value)) else {
+            let hint = "write NAME=VALUE, and repeat the command for each further value";
+            return Err(Failure::usage("here, --sweep gives one parameter one value", hint));
+        };
+        request.parameters.insert(name.to_owned(), value.to_owned());
+    }
     if let Some(old) = old
         && !args.secret.is_empty()
     {
@@ -211,7 +222,7 @@ mod tests {
     fn only_the_given_flags_are_sent() {
         for (line, wanted) in [
             ("train", json!({})),
-            ("train@1.3 --fork", json!({})),
+            ("train@1.3 --fork --sweep lr=1", json!({ "parameters": { "lr": "1" } })),
             ("--retries 1 --memory 1G -- train", json!({ "retries": 1, "memory": "1G" })),
             ("-- train a b", json!({ "changes": { "run": ["a", "b"] } })),
             ("train --secret B -- a", json!({ "changes": { "run": ["a"], "secrets": ["A", "B"] } })),
@@ -226,6 +237,7 @@ mod tests {
             ("train --dry-run", "takes no --dry-run"),
             ("train --checkpoint-every 1m", "needs"),
             ("--wait", "<ID>"),
+            ("train --sweep lr=1,2", "one value"),
             ("train@1.3", "starling resume train@1.3 --fork"),
             ("train --fork --dependents", "cannot be used with"),
         ] {

@@ -15,6 +15,7 @@ use serde_json::json;
 use starling_base::JobId;
 use starling_client::documents::{ResumeRequest, SubmitDocument, wall_now};
 use starling_model::files::{Role, StoredTree};
+use starling_model::record::array::array_behind;
 use starling_model::record::extension::Amendment;
 use starling_model::record::rerun::never_started;
 use starling_model::record::resume::{is_false_start, is_from_outputs, spec_to_resume};
@@ -23,6 +24,7 @@ use starling_model::report::Liveness;
 use starling_model::spec::origin::{self, GitState};
 use starling_model::spec::reserved;
 use starling_model::spec::sbatch::{ENVIRONMENT_MARKER, batch_script};
+use starling_model::spec::sweep::change::with_values;
 use starling_model::spec_input::{require_same_regions, with_changes};
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::ClientError;
@@ -135,16 +137,16 @@ pub(super) async fn await_code(request: Request<'_>, old: &JobRecord, new: JobId
     }
 }
 
-/// Finds or submits the job that stands for `old`. A successor that ended before it took over the checkpoints does not
-/// count.
+/// Finds or submits the job that stands for `old`. A successor does not count if it was deleted, or if it ended
+/// before it took over the checkpoints.
 async fn successor(request: Request<'_>, old: &JobRecord, start: Start) -> ApiResult<SubmitDocument> {
     let mut known = old.resumed_as();
     for _ in 0..FALSE_STARTS_MAX {
-        if let Some(id) = known {
-            let next = resolve::get(request.api, id).await?;
-            if !is_false_start(&next) {
-                return existing(old.id(), &next, request.changes, start);
-            }
+        if let Some(id) = known
+            && let Some(next) = resolve::existing(request.api, id).await?
+            && !is_false_start(&next)
+        {
+            return existing(old.id(), &next, request.changes, start);
         }
         let key = format!("resume-{}", known.unwrap_or(old.id()));
         let submitted = if start == Start::Beginning || never_started(old) {
@@ -196,7 +198,7 @@ pub(super) async fn submit(
     let Request { api, headers, changes, .. } = request;
     let received = wall_now();
     let short = old.id().short();
-    let mut spec = apply(changes, before)?;
+    let mut spec = apply(changes, &with_parameters(api, changes, before).await?)?;
     let names = |key: &str| changes.changes.contains_key(key);
     let mut warnings = Vec::from_iter(starting_point(old, &spec)?);
     if before.env.contains_key(ENVIRONMENT_MARKER) {
@@ -249,6 +251,25 @@ pub(super) async fn submit(
     }
     warnings.extend(origin::inherit_tie(&mut spec, &old.spec, |cluster| view.members.contains_key(cluster)));
     Ok(SubmitDocument { warnings, ..jobs::create(api, headers, Box::new(spec), key, received).await? })
+}
+
+/// The spec with the request's values for the parameters of its sweep.
+async fn with_parameters(api: &Api, changes: &ResumeRequest, spec: &JobSpec) -> ApiResult<JobSpec> {
+    if changes.parameters.is_empty() {
+        return Ok(spec.clone());
+    }
+    let invalid = |mistake: &str| ApiError::InvalidSpec(vec![format!("parameters: {mistake}")]);
+    let array = if spec.options().parameters.is_empty() { None } else { array_behind(spec) };
+    let Some(array) = array else {
+        return Err(invalid(
+            "the job is not a trial of a sweep; name one as ID.INDEX, or give a new command",
+        ));
+    };
+    let Some(array) = resolve::existing(api, array).await? else {
+        return Err(invalid("the job's sweep is no longer kept; give a new command instead"));
+    };
+    let gets_new_command = changes.changes.contains_key("run");
+    with_values(spec, &array.spec, &changes.parameters, gets_new_command).map_err(|why| invalid(&why))
 }
 
 /// Says what the new job starts from, unless that is a checkpoint. It fails if the job would not find its checkpoint.
@@ -306,6 +327,10 @@ fn existing(
 /// Whether the job already has the code and settings that a request asks for.
 pub(super) fn has_changes(job: &JobRecord, changes: &ResumeRequest) -> ApiResult<bool> {
     let has = |spec: &JobSpec| apply(changes, spec).map(|asked| asked == origin::untied(spec.clone()));
+    let own = job.spec.options().parameters;
+    if changes.parameters.iter().any(|(name, value)| own.get(name) != Some(value)) {
+        return Ok(false);
+    }
     // `job set` may have changed the job since.
     Ok(has(&job.spec)? || has(&starling_model::record::edit::unedited(job))?)
 }
