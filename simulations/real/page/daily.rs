@@ -108,8 +108,9 @@ fn a_sweep_is_compared_and_its_failed_job_is_resumed_and_run_again() {
     scene.shows("pre.spec", "a=b");
 
     browser.open(&format!("{}/jobs/{array}", scene.plain));
-    scene.act(".tabs [data-act]", &[]);
-    scene.shows("main", "indices 1-1");
+    scene.shows(".state.big", "succeeded");
+    scene.act("[data-act$=rerun]", &[]);
+    scene.shows("main", "This job is a rerun of");
     scene.shows("main", "Submitted byada");
     scene.shows(".state.big", "failed");
     scene.no_script_failed();

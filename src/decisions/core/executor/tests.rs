@@ -43,6 +43,7 @@ fn peer() -> (Peer, AttemptKey, Birth) {
         moving_to: None,
         preempted: None,
         closed: Some(Closed {
+            has_new_files: false,
             totals: Default::default(),
             outcome: Outcome::Exited(0),
             started_at: Some(at),

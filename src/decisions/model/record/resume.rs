@@ -166,9 +166,13 @@ impl JobRecord {
         for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
             self.share_tree(input.role, input);
         }
-        let Some(resumed) = self.spec.options().resumes else { return };
+        let options = self.spec.options();
+        if options.reruns.is_some() {
+            return;
+        }
+        let fork = options.resumes.and_then(|resumed| resumed.fork);
         let mut checkpoints: Vec<_> = from.trusted_checkpoints().collect();
-        if let Some(fork) = resumed.fork {
+        if let Some(fork) = fork {
             checkpoints = from.files.checkpoints().filter(|(id, _)| *id == fork.checkpoint()).collect();
         } else if checkpoints.is_empty() {
             checkpoints.extend(from.files.checkpoints().next_back());
@@ -180,7 +184,7 @@ impl JobRecord {
             self.files.checkpointing.newest = Some(id);
             self.files.checkpointing.ever_durable = true;
         }
-        if resumed.fork.is_none() {
+        if fork.is_none() {
             self.checkpoint =
                 from.checkpoint.clone().map(|published| Checkpoint { epoch: Epoch(0), ..published });
             if let Some(outputs) = from.files.outputs()
@@ -191,7 +195,7 @@ impl JobRecord {
             self.inherit_outputs_history(from);
         }
         self.inherit_remarks(from);
-        super::measured::metrics::inherit(self, from, resumed.fork.and_then(|fork| fork.taken_at));
+        super::measured::metrics::inherit(self, from, fork.and_then(|fork| fork.taken_at));
     }
 
     /// A job that goes on from a checkpoint has no use for new files that nobody asked to keep.

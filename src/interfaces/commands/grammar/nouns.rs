@@ -4,9 +4,12 @@
 pub const COMMANDS: &[(&str, &[&str])] = &[
     (
         "Everyday commands",
-        &["run", "submit", "jobs", "logs", "why", "wait", "get", "cancel", "resume", "rerun", "exec"],
+        &["run", "submit", "jobs", "logs", "why", "wait", "get", "cancel", "resume", "exec"],
     ),
-    ("More for jobs", &["watch", "move", "shell", "port-forward", "ssh", "ssh-config", "image", "slurm"]),
+    (
+        "More for jobs",
+        &["rerun", "watch", "move", "shell", "port-forward", "ssh", "ssh-config", "image", "slurm"],
+    ),
     ("Monitoring", &["top", "page", "usage", "events", "plan", "doctor"]),
     (
         "Setting up",

@@ -2,17 +2,10 @@
 
 use starling_base::JobId;
 use starling_model::record::extension::Amendment;
-use starling_model::{JobSpec, JobState, Outcome};
+use starling_model::{JobState, Outcome};
 use starling_server::fake::Fake;
 
 use crate::tests::get;
-
-/// What the page's last button for running again would submit. It must be a valid job file.
-fn resubmitted(page: &str) -> JobSpec {
-    let body = page.rsplit("data-body=\"").next().and_then(|rest| rest.split('"').next()).expect("a request");
-    let body: serde_json::Value = serde_json::from_str(&body.replace("&quot;", "\"")).expect("JSON");
-    Fake::spec(body["spec"].as_str().expect("a job file"))
-}
 
 #[tokio::test]
 async fn a_paused_job_is_not_shown_as_running() {
@@ -45,19 +38,15 @@ async fn an_array_lists_its_jobs_and_runs_the_failed_ones_again() {
     let jobs: Vec<JobId> = (0..30).map(end).collect();
     (record.state, record.array.as_mut().expect("an array").failed) = (JobState::Failed, 3);
     fake.state.lock().expect("state").records.insert(array, record);
-    let indices = |page: &str| {
-        let array = resubmitted(page).array.expect("an array");
-        (0..array.len()).filter_map(|rank| array.index(rank)).collect::<Vec<_>>()
-    };
     for (query, rows, listed) in [("", 24, 2), ("?page=1", 6, 27), ("?state=failed", 3, 27)] {
         let page = get(&fake, &format!("/jobs/{array}{query}")).await.2;
         assert_eq!(page.matches("data-href=").count(), rows, "{query}: {page}");
         assert!(page.contains(&jobs[listed].to_string()) && !page.contains("no logs"), "{query}: {page}");
-        assert_eq!(indices(&page), [2, 3, 27]);
+        assert!(page.contains(&format!("POST /v1/jobs/{array}/repair?afresh=true")), "{query}: {page}");
     }
     let page = get(&fake, &format!("/jobs/{}", jobs[27])).await.2;
     assert!(page.contains(&format!("href=\"/jobs/{array}\"")), "{page}");
-    assert_eq!(indices(&page), [27]);
+    assert!(page.contains(&format!("POST /v1/jobs/{}/rerun", jobs[27])), "{page}");
 }
 
 #[tokio::test]
