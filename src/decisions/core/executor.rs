@@ -11,12 +11,14 @@
 //!
 //! This file holds the state, [`Executor`], and recovers it after a restart. The submodules add its methods by subject,
 //! and each imports only those before it: `requests`, `files`, `attempts`, `quotas`, `queues`, `resources`, `moves`,
-//! `relocation` and `scheduling`. A job arrives in `scheduling/queue.rs` and starts in `attempts/admission.rs`.
+//! `queuing`, `relocation` and `scheduling`. A job arrives in `scheduling/queue.rs` and starts in
+//! `attempts/admission.rs`.
 
 mod attempts;
 mod files;
 mod moves;
 mod queues;
+mod queuing;
 mod quotas;
 mod relocation;
 mod requests;
@@ -149,6 +151,7 @@ pub(crate) struct Executor {
     /// Recently closed attempts, which a late read must not start again.
     done: ClosedAttempts,
     failures: Failures,
+    queuing: queuing::QueuingAttempts,
 
     // The cluster's condition, and the report of it to other peers.
     node_disks: Vec<starling_protocol::disks::NodeDisk>,

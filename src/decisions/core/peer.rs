@@ -193,6 +193,7 @@ impl Peer {
             Input::Data(DataEvent::Measured(key, so_far)) => self.parts.executor.on_measured(key, so_far),
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
             Input::Data(DataEvent::NewFiles(key)) => self.parts.executor.on_new_files(key),
+            Input::Data(DataEvent::LimitStop(key, at)) => self.parts.executor.on_limit_stop(key, at),
             Input::Data(DataEvent::UsageAtStart(state)) => self.parts.executor.on_usage_at_start(&state),
             Input::Data(DataEvent::WritesVolume(key)) => {
                 self.with(|parts, cx| parts.executor.on_writes_volume(cx, key))

@@ -190,6 +190,8 @@ pub enum DataEvent {
     UsageAtStart(Box<crate::backend::ClusterState>),
     /// The pools that start no machines for now, by name.
     PoolTroubles(std::collections::BTreeMap<String, crate::on_demand::PoolTrouble>),
+    /// The supervisor will stop this attempt at this time, because of its site's time limit.
+    LimitStop(AttemptKey, starling_base::WallTime),
     /// Nothing is left of a queued allocation.
     AllocationErased(AttemptKey),
     /// All supervisors of a running attempt have taken this longer time limit.

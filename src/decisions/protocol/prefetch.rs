@@ -57,6 +57,9 @@ pub struct Needs {
     /// The job gets rented machines with GPUs only if the cluster's other nodes could never run it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub avoids_rented_gpus: bool,
+    /// Whether the job keeps queuing and its present attempt still runs, so that room is held for it without an offer.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_ahead: bool,
 }
 
 impl Needs {

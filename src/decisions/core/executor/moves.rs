@@ -2,18 +2,21 @@
 //! and as the target it holds that capacity.
 //!
 //! The departing attempt still counts against its tenant's quota. So the target holds capacity without any quota
-//! ("unfunded"), and turns it into an offer only when its own share of the quota covers it.
+//! ("unfunded"), and turns it into an offer only when its own share of the quota covers it. A job that keeps queuing is
+//! expected in the same way at every cluster where it waits, and is funded only after its attempt has ended.
 
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, JobId, PeerName, Span};
 use starling_model::JobRecord;
+use starling_model::record::attempts::queuing;
 use starling_model::spec::origin;
 use starling_protocol::api::AttemptKey;
+use starling_protocol::message::{Claim, Terms};
 
 use super::attempts::attempt::Phase;
 use super::queues::allocation::Stage;
-use super::{Context, Executor, Gates, Timer};
+use super::{Context, Executor, Gates, Leases, Timer};
 use crate::moves::MoveMessage;
 use crate::relocation::{HELD_FOR, HELD_MAX};
 
@@ -28,6 +31,10 @@ struct Arrival {
     until: Instant,
     /// When the offer began that counts against the quota, if one does.
     funded: Option<Instant>,
+    /// Whether the job keeps queuing, and has asked for this attempt while the one before it ran.
+    keeps_queuing: bool,
+    /// Whether that one still runs.
+    is_ahead: bool,
 }
 
 /// The moves to and from this cluster that are under way.
@@ -41,6 +48,15 @@ pub(super) struct Moves {
 }
 
 impl Moves {
+    pub fn keeps_queuing(&self, key: &AttemptKey) -> bool {
+        self.arrivals.get(key).is_some_and(|arrival| arrival.keeps_queuing)
+    }
+
+    /// Whether this is the next attempt of a job that still runs.
+    pub fn is_ahead(&self, key: &AttemptKey) -> bool {
+        self.arrivals.get(key).is_some_and(|arrival| arrival.is_ahead)
+    }
+
     /// Whether the tenant's waiting jobs must not take the quota that a moved job has just freed.
     pub fn passes_quota_on(&self, tenant: &str, key: &AttemptKey) -> bool {
         !self.arrivals.contains_key(key) && self.departures.values().any(|(leaving, _)| leaving == tenant)
@@ -59,7 +75,10 @@ impl Executor {
 
     /// Whether the attempt must stop now for a move.
     pub(super) fn follow_move(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) -> bool {
-        if record.moving.as_ref().is_none_or(|intent| intent.to == cx.cfg.name)
+        if record
+            .moving
+            .as_ref()
+            .is_none_or(|intent| intent.to == cx.cfg.name && !queuing::is_changing_over(record))
             || record.queued_successor().is_some()
         {
             // A move that was called off has removed the job's tie to this cluster, which has its folder or volumes. So
@@ -97,7 +116,43 @@ impl Executor {
         has_room
     }
 
+    /// Keeps the quota of an attempt that has ended from other jobs, if its next attempt waits here.
+    pub(super) fn leave_quota_to_next(&mut self, cx: &Context, key: AttemptKey) {
+        if self.moves.is_ahead(&AttemptKey { epoch: key.epoch.next(), ..key })
+            && let Some(tenant) = self.tenant_of(&key).filter(|tenant| self.room.0.contains_key(*tenant))
+        {
+            self.moves.departures.insert(key, (tenant.to_owned(), cx.now.mono + QUOTA_HANDOVER));
+        }
+    }
+
     // The target.
+
+    /// Notes whether a request is for the next attempt of a job that still runs.
+    pub(super) fn note_ahead(&mut self, cx: &Context, key: AttemptKey, terms: &Terms) {
+        if terms.needs.as_ref().is_some_and(|needs| needs.is_ahead) {
+            let until = cx.now.mono + cx.cfg.pace.claim_for;
+            self.moves
+                .arrivals
+                .insert(key, Arrival { until, funded: None, keeps_queuing: true, is_ahead: true });
+        } else if let Some(arrival) = self.moves.arrivals.get_mut(&key) {
+            arrival.is_ahead = false;
+        }
+    }
+
+    /// Whether a request only waits for the end of its job's attempt here, and not for a better GPU model.
+    pub(super) fn follows_own_attempt(&self, claim: &Claim) -> bool {
+        let job = claim.birth.id();
+        self.moves.is_ahead(&AttemptKey { job, epoch: claim.epoch })
+            && self
+                .of_job(&job)
+                .any(|(_, a)| a.phase != Phase::Closed && a.row.spec.resources == claim.resources)
+    }
+
+    /// Whether the next attempt of a job that keeps queuing must get no offer yet, because of the one before it.
+    fn awaits_earlier_attempt(&self, key: &AttemptKey, leases: &Leases) -> bool {
+        self.moves.is_ahead(key)
+            || self.moves.keeps_queuing(key) && self.of_job(&key.job).any(|(_, a)| a.precedes_offers(leases))
+    }
 
     pub fn on_expect(&mut self, cx: &mut Context, gates: &mut Gates, from: &PeerName, key: AttemptKey) {
         if !self.requests.get(&key.job).is_some_and(|w| w.coordinator == *from && w.claim.epoch == key.epoch)
@@ -108,7 +163,9 @@ impl Executor {
         let is_new = !self.moves.arrivals.contains_key(&key);
         let until = now + HELD_FOR;
         let funded = self.offered_since(&key);
-        self.moves.arrivals.entry(key).or_insert(Arrival { until, funded }).until = until;
+        let new = Arrival { until, funded, keeps_queuing: false, is_ahead: false };
+        let arrival = self.moves.arrivals.entry(key).or_insert(new);
+        arrival.until = arrival.until.max(until);
         if self.holds_room(&key)
             && let Some(offer) =
                 self.offers.get_mut(&key.job).filter(|offer| now.since(offer.since) < HELD_MAX)
@@ -159,6 +216,9 @@ impl Executor {
     pub(super) fn fund_arrivals(&mut self, cx: &mut Context, gates: &mut Gates) {
         for key in self.unfunded().filter(|key| self.holds_room(key)).collect::<Vec<_>>() {
             let Some(claim) = self.requests.get(&key.job).map(|waiting| &waiting.claim) else { continue };
+            if self.awaits_earlier_attempt(&key, gates.leases) {
+                continue;
+            }
             let mut room = self.quota_room(gates.leases, gates.quota);
             let tenant = &claim.birth.tenant;
             room.1.clear();

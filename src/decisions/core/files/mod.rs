@@ -278,6 +278,7 @@ impl Files {
             | DataEvent::Racks(_)
             | DataEvent::Measured(..)
             | DataEvent::NativeQueue(_)
+            | DataEvent::LimitStop(..)
             | DataEvent::UsageAtStart(_)
             | DataEvent::PoolTroubles(_)
             | DataEvent::LimitRaised(..)

@@ -52,6 +52,8 @@ pub enum Remark {
     StreamUnfinished,
     /// Stands for the person in a move that Starling has made itself.
     MovedForSilentNode,
+    /// Stands for the person in the move of a job with `keep_queuing`.
+    MovedToKeepQueuing,
     /// Ends a part of the note on an attempt whose container may have got a signal from outside.
     MaybeUnfinished,
 }
@@ -65,6 +67,7 @@ impl Remark {
             Self::NodeReportsGone => " reports that ",
             Self::StreamUnfinished => "it ended before the stream of dataset",
             Self::MovedForSilentNode => "Starling, because a node does not answer",
+            Self::MovedToKeepQueuing => "Starling, because the job keeps queuing",
             Self::MaybeUnfinished => "it may have exited with 0 before it had finished",
         }
     }
@@ -77,7 +80,7 @@ impl Remark {
     /// Whether the text states it.
     pub fn is_in(self, text: &str) -> bool {
         match self {
-            Self::Unpausable | Self::MovedForSilentNode => text == self.words(),
+            Self::Unpausable | Self::MovedForSilentNode | Self::MovedToKeepQueuing => text == self.words(),
             Self::AwaitsNode => text.ends_with(self.words()),
             Self::NodeReportsGone | Self::MaybeUnfinished => text.contains(self.words()),
             Self::StreamUnfinished => text.starts_with(self.words()),

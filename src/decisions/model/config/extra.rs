@@ -57,6 +57,8 @@ pub struct JobsConfig {
     pub container_options: Vec<String>,
     /// Whether users may open shells in, and forward ports to, the jobs that run here.
     pub interactive: bool,
+    /// Whether jobs may queue at this cluster, and from it, while they run.
+    pub keep_queuing: bool,
     /// Variables for every job that does not set them itself.
     pub env: BTreeMap<String, String>,
     /// The name of the notifier that takes the messages about jobs, in place of incidents.
@@ -76,6 +78,7 @@ impl Default for JobsConfig {
             enforce_requests: false,
             container_options: Vec::new(),
             interactive: true,
+            keep_queuing: true,
             env: BTreeMap::new(),
             notifier: None,
             preemptible_tenants: Vec::new(),
@@ -121,6 +124,7 @@ impl ExtraConfig {
                 t.take("pause_limit", m).and_then(|f| span(f, m, Span::ZERO, Span::secs(30 * 86_400)));
             set(&mut self.jobs.pause_limit, limit);
             set(&mut self.jobs.enforce_requests, t.take("enforce_requests", m).and_then(|f| f.flag(m)));
+            set(&mut self.jobs.keep_queuing, t.take("keep_queuing", m).and_then(|f| f.flag(m)));
             set(&mut self.jobs.interactive, t.take("interactive", m).and_then(|f| f.flag(m)));
             let options = t.take("container_options", m).map(|f| f.one_or_many(m, 64)).unwrap_or_default();
             self.jobs.container_options =

@@ -179,6 +179,7 @@ settings! {
         pause_limit: "duration | up to 30 days | 2 h | how long an attempt at this cluster may stay [paused](../explanation/guarantees.md#when-a-peer-is-absent), holding its GPUs; with `0s`, jobs that run or are submitted here are stopped instead",
         notifier: "text | the name of one of the [notifiers](#alerts) | none | sends the [messages that jobs ask for](incidents.md#messages-about-jobs) through that notifier, which then gets no incidents",
         preemptible_tenants(some(&c.preemptible_tenants)): "text or list | at most 64 | none | the tenants whose jobs at this cluster are [preemptible beyond their guarantee](lending.md#at-the-lender), whatever they say",
+        keep_queuing: "true or false | | `true` | with `false`, no job [queues while it runs](native-queues.md#keep-queuing-while-a-job-runs), either at this cluster or from it",
         enforce_requests: "true or false | | `false` | on the local backend, holds jobs to the [CPUs and memory](machines.md#cpu-and-memory-limits) that they ask for",
         container_options: "text or list | at most 64 | none | on the local backend, [further options](containers.md#add-options) for `podman run` or `docker run`, such as `--ipc=host`",
         interactive: "true or false | | `true` | whether users may [enter the jobs](../how-to/enter-a-job.md) that run at this cluster, with `exec`, `ssh`, `port-forward`, `shell` and `get`, and whether `connect` works from and to them",

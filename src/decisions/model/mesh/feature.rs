@@ -151,6 +151,8 @@ features! {
     RaisedLimits = "raised-limits", None;
     /// Forks, and reruns that take over the old job's inputs.
     Forks = "forks", None;
+    /// Jobs that queue for their next attempt while they run.
+    KeepQueuing = "keep-queuing", None;
 }
 
 impl Feature {
@@ -307,6 +309,8 @@ impl JobOptions {
             // No feature is needed, because a peer that ignores the shards restores every file.
             checkpoint_shards: _,
             continue_at_limit: _,
+            keep_queuing,
+            shortest_run: _,
             stall_timeout: _,
             warn_all: _,
             local_rank: _,
@@ -343,6 +347,7 @@ impl JobOptions {
                     || resumes.as_ref().is_some_and(|resumed| resumed.fork.is_some())
                     || reruns.as_ref().is_some_and(|rerun| !rerun.inputs_from.is_empty()),
             ),
+            (Feature::KeepQueuing, *keep_queuing),
             (Feature::IdleStop, stop_when_idle.is_some()),
             (Feature::Connect, !connect.is_empty()),
             (Feature::GroupPrograms, !groups.is_empty()),

@@ -329,6 +329,7 @@ impl JobRecord {
         self.state = JobState::Placed;
         self.hold = Span::ZERO;
         self.reason = format!("placed at {}", placement.cluster);
+        self.keep_unlisted_run();
         self.attempts.push_rolling(AttemptSummary::placed(epoch, placement));
         self.placement = Some(placement.clone());
         Ok(())

@@ -120,6 +120,9 @@ pub enum Amendment {
     /// The right of a queued allocation to start by itself changes.
     #[doc(hidden)]
     Clearance(Box<super::attempts::clearance::ClearanceChange>),
+    /// The wait for the attempt after this one changes.
+    #[doc(hidden)]
+    Queuing(Epoch, super::attempts::queuing::QueuingChange),
     /// A dependency can never be met, so the job is cancelled. It is refused if the record says that it was met.
     Unmet {
         /// The dependency's position in `after`.
@@ -189,6 +192,7 @@ impl JobRecord {
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
             Amendment::Counterpart(which, birth) => next.wait_for_counterpart(*which, birth)?,
             Amendment::Clearance(change) => next.change_clearance(change)?,
+            Amendment::Queuing(epoch, change) => next.change_queuing(*epoch, change)?,
             Amendment::Unmet { which, why, at } => {
                 self.waits_for().find(|(waiting, _)| waiting == which).ok_or(Refused::Stale(self.epoch))?;
                 return self.apply(&Change::Array(ArrayChange::Unmet { why: why.clone(), at: *at }));
@@ -240,6 +244,7 @@ impl JobRecord {
                 self.spec.after.get(*which as usize).is_some_and(|after| after.birth == **birth)
             }
             Amendment::Clearance(change) => self.has_clearance_change(change),
+            Amendment::Queuing(epoch, change) => self.has_queuing_change(*epoch, change),
             Amendment::Unmet { .. } => false,
         }
     }

@@ -21,6 +21,7 @@ pub const BY_NAME: &str = "true";
 /// The prefix of what an operator has decided about pools, tenants and volumes.
 pub(super) const TERMS: &str = "starling/terms/";
 const PREEMPTIBLE: &str = "preemptible/";
+const NO_KEEP_QUEUING: &str = "starling/terms/no-keep-queuing";
 const VOLUME: &str = "volume/";
 /// The key of the reasons about pools. No cluster has this label.
 const POOLS: &str = "starling/pools";
@@ -43,6 +44,16 @@ pub fn make_preemptible(labels: &mut BTreeMap<String, String>, tenant: &str) {
 /// The tenants whose work at the cluster beyond their guarantee may be preempted.
 pub fn preemptible_tenants(report: &CapacityReport) -> impl Iterator<Item = &str> {
     entries(report, PREEMPTIBLE).map(|(tenant, _)| tenant)
+}
+
+/// Says that no job may queue at the cluster, or from it, while it runs.
+pub fn forbid_keep_queuing(labels: &mut BTreeMap<String, String>) {
+    labels.insert(NO_KEEP_QUEUING.into(), String::new());
+}
+
+/// Whether jobs may queue at the cluster, and from it, while they run.
+pub fn allows_keep_queuing(report: &CapacityReport) -> bool {
+    !report.labels.contains_key(NO_KEEP_QUEUING)
 }
 
 /// Says whether a volume is local, which means that jobs can write files to it that no other cluster has.

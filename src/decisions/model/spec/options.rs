@@ -35,6 +35,12 @@ pub struct JobOptions {
     /// An attempt that reaches its time limit is followed by another, if it stored a checkpoint.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub continue_at_limit: bool,
+    /// The job queues for its next attempt while it runs, and changes over when that gets room.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_queuing: bool,
+    /// With `keep_queuing`, the least run before a changeover, and the shortest allocation that Slurm may give.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shortest_run: Option<Span>,
     /// An attempt is restarted when it has written no log line or checkpoint for this long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stall_timeout: Option<Span>,

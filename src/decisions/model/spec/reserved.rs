@@ -60,6 +60,8 @@ pub const PAUSE_LIMIT: Reserved<Span> = span("STARLING_GUARD_PAUSE_LIMIT");
 pub const FIRST_RUN: Reserved<()> = flag("STARLING_GUARD_FIRST_RUN");
 /// How often the job's time limit has been edited, if ever.
 pub const TIME_LIMIT_EDITS: Reserved<u32> = plain("STARLING_GUARD_TIME_LIMIT_EDITS");
+/// The shortest allocation that the job accepts, if the cluster may give it a shorter one than it asks for.
+pub const SHORTEST_ALLOCATION: Reserved<Span> = span("STARLING_GUARD_TIME_MIN");
 /// When a job with uploaded code was submitted, in milliseconds since 1970.
 pub const SUBMITTED_AT: Reserved<u64> = plain("STARLING_GUARD_SUBMITTED_AT");
 /// The job's tenant has a limit on GPUs or their time, so a backend must give it no more than it asks for.

@@ -14,7 +14,7 @@ use crate::spec::{origin, reserved, sbatch, sweep};
 /// submission makes.
 const CHANGEABLE: &str = "name priority resources nodes image setup run env secrets data checkpoint outputs \
     max_runtime on_time_limit retries start_after start_by stall_timeout stop_when_idle ends_with placement preemptible \
-    shm_size slurm warn notify";
+    keep_queuing shm_size slurm warn notify";
 
 /// The job with these keys merged in as RFC 7396 describes: mappings merge, null removes, and all else replaces. What
 /// the accepting peer has filled in stays, except for a tie (the restriction to the cluster in whose folder or volume

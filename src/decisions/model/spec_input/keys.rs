@@ -50,6 +50,7 @@ job_keys! {
         communication(words(&["sync", "async", "none"])): "word | `sync`, `async`, `none` | `sync` | how the job's parts communicate; unless it is `sync`, its `groups` may run in different clusters, and its nodes do not ask for [one switch or rack](scheduling.md#keep-a-gang-under-one-switch)",
         max_runtime(text()): "duration | 1 s to 10 years | no limit | the time limit of each attempt; setting it lets the job be backfilled",
         on_time_limit(words(&["fail", "continue"])): "word | `fail`, `continue` | `fail` | with `continue`, an attempt that reaches `max_runtime` is followed by another, if it stored a new checkpoint; not with `groups`",
+        keep_queuing(of(&["boolean", "string"])): "true, false or a duration | 1 s to 30 days | `false` | the job [queues for its next attempt while it runs](native-queues.md#keep-queuing-while-a-job-runs); a duration is its shortest useful run. It needs stored checkpoints, and no `groups`",
         stall_timeout(text()): "duration | 1 s to 10 years | none | restarts an attempt that has written no log line or checkpoint for this long, without using up a retry",
         stop_when_idle(text()): "duration | 1 s to 10 years | none | cancels the job once all of its GPUs have been idle for this long; it has no effect on a job with groups",
         notify(list(2)): "word or list | `end`, `fail` | none | sends you a [message](incidents.md#messages-about-jobs) when the job ends, or only when it fails; both also send one if Starling puts it on hold",

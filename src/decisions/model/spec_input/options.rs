@@ -33,6 +33,29 @@ pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOpt
         |text: &str| (text == "fail" || can_continue && text == "continue").then(|| text == "continue");
     options.continue_at_limit =
         fields.take("on_time_limit", m).and_then(|f| f.read(m, want, choice)) == Some(true);
+    if let Some(field) = fields.take("keep_queuing", m) {
+        keep_queuing(field, can_continue, options, m);
+    }
+}
+
+/// Reads `keep_queuing`, which is a flag or the shortest run.
+fn keep_queuing(field: Field, can_continue: bool, options: &mut JobOptions, m: &mut Mistakes) {
+    let want = "must be true, false, or the shortest run that is worth a start, such as 2h, from 1s to 30d";
+    let Some(text) = field.clone().spelled(m, want) else { return };
+    if text.eq_ignore_ascii_case("false") {
+        return;
+    }
+    let is_allowed = |run: &Span| (Span::secs(1)..=Span::secs(30 * 86_400)).contains(run);
+    options.keep_queuing = true;
+    options.shortest_run = text.parse().ok().filter(is_allowed);
+    if options.shortest_run.is_none() && !text.eq_ignore_ascii_case("true") {
+        field.wrong(m, want);
+    } else if !can_continue {
+        field.wrong(
+            m,
+            "must be false; it needs a job without groups whose checkpoints Starling keeps, as with checkpoint: ./results",
+        );
+    }
 }
 
 /// Reads `ends_with`, which names a group if the job has any, and otherwise a rank.
@@ -66,9 +89,11 @@ pub(super) fn leader(
 
 pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Value)> {
     let connect = options.connect.iter().map(|(name, to)| (name.clone(), to.to_string()));
+    let shortest_run = options.shortest_run.map(|run| json!(words::span_text(run)));
     let keys = [
         ("connect", (!options.connect.is_empty()).then(|| connect.collect())),
         ("ends_with", options.leader_rank.map(Value::from).or(options.leader_group.clone().map(Value::from))),
+        ("keep_queuing", shortest_run.or(options.keep_queuing.then_some(json!(true)))),
         ("notify", options.notify.map(|notify| json!(notify))),
         ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
         ("slurm", (!options.slurm.is_empty()).then(|| json!(options.slurm))),

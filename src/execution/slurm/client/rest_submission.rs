@@ -56,6 +56,7 @@ pub(crate) fn body(version: u32, job: &Submission) -> Option<Value> {
             "clusters" if version >= FIELDS_FROM => ("clusters", json!(value)),
             "gres" => ("gres", json!(value)),
             "time" => ("time_limit", number(sbatch::seconds(value)?.div_ceil(60))),
+            "time-min" => ("time_minimum", number(sbatch::seconds(value)?.div_ceil(60))),
             _ => return None,
         };
         fields.insert(key.into(), value);

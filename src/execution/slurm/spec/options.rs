@@ -3,8 +3,8 @@
 
 use starling_model::JobSpec;
 use starling_model::resources::gpu;
-use starling_model::spec::WarnSignal;
 use starling_model::spec::sbatch::{self, Directive};
+use starling_model::spec::{WarnSignal, reserved};
 
 use crate::SlurmConfig;
 use crate::resources::nodes::NodeMap;
@@ -105,6 +105,29 @@ pub(crate) fn options(
     }
     crate::client::switches::ask(&mut all, spec, config.switch_wait);
     all
+}
+
+/// These options with `--time-min`, if the job accepts a shorter allocation than they ask for. The supervisor asks
+/// Slurm which limit it has got.
+pub(crate) fn with_time_min(
+    options: &[(String, String)],
+    spec: &JobSpec,
+    map: &NodeMap,
+) -> Option<Vec<(String, String)>> {
+    let get = |name: &str| options.iter().find(|(option, _)| option == name).map(|(_, value)| value.as_str());
+    let seconds = reserved::SHORTEST_ALLOCATION.get(&spec.env)?.as_millis().div_ceil(60_000) * 60;
+    // Slurm may take a job whose minimum is beyond its partition's limit, and leave it pending for ever.
+    let used = map.site.partitions.iter().filter(|(name, partition)| match get("partition") {
+        Some(named) => named.split(',').any(|one| one == name.as_str()),
+        None => partition.is_default,
+    });
+    let mut limits =
+        used.filter_map(|(_, partition)| partition.max_time).chain(get("time").and_then(sbatch::seconds));
+    if options.is_empty() || get("time-min").is_some() || limits.any(|limit| limit <= seconds) {
+        return None;
+    }
+    // A script's last option may lack its value, and would swallow one that came after it.
+    Some([&[("time-min".to_owned(), sbatch::time_text(seconds))][..], options].concat())
 }
 
 /// `gpu:TYPE:N` for the first of the job's models that is here. The granted type replaces it if the nodes are known.

@@ -212,6 +212,9 @@ pub fn prepare(
     };
     let mut requests = vec![ask(RequestExtent::Wide)?];
     requests.extend([RequestExtent::Narrow, RequestExtent::Bare].into_iter().flat_map(ask));
+    // A site that refuses a minimum time is asked without one.
+    let shorter = requests.iter().filter_map(|options| super::options::with_time_min(options, spec, map));
+    requests.splice(..0, Vec::from_iter(shorter));
     requests.dedup();
     if let Some(begin) = starling_protocol::allocation::begin(command) {
         for options in &mut requests {

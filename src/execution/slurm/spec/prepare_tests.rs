@@ -189,3 +189,26 @@ fn what_is_kept_of_a_real_users_attempt_keeps_its_format() {
     assert_eq!(serde_json::to_string(&stored).expect("it is written"), text);
     assert_eq!(stored.submission(conformance::key(1), Path::new("/a")).user.map(|user| user.uid), Some(1001));
 }
+
+#[test]
+fn a_minimum_time_is_asked_for_only_below_every_limit() {
+    use crate::client::site::Partition;
+
+    let mut spec = conformance::script("true");
+    let mut map = map();
+    let short = Partition { max_time: Some(1_800), is_default: true, ..Partition::default() };
+    map.site.partitions.insert("short".into(), short);
+    let minimum = |spec: &JobSpec, asked: &[(&str, &str)]| {
+        let asked =
+            Vec::from_iter(asked.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
+        let all = crate::spec::options::with_time_min(&asked, spec, &map)?;
+        assert_eq!((all[0].0.as_str(), &all[1..]), ("time-min", &asked[..]));
+        sbatch::seconds(&all[0].1)
+    };
+    assert_eq!(minimum(&spec, &[("partition", "long")]), None);
+    starling_model::spec::reserved::SHORTEST_ALLOCATION.set(&mut spec.env, &Span::secs(3_590));
+    assert_eq!(minimum(&spec, &[("partition", "long"), ("time", "61")]), Some(3_600));
+    assert_eq!(minimum(&spec, &[("partition", "long"), ("time", "60")]), None);
+    assert_eq!(minimum(&spec, &[("partition", "long,short")]), None);
+    assert_eq!(minimum(&spec, &[("nodes", "1")]), None);
+}

@@ -7,14 +7,15 @@ use std::process::{Command, Stdio};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
-use starling_base::Span;
+use starling_base::{Span, WallTime};
 use starling_model::input::words::span_text;
 use starling_model::record::attempts::stop_cause::StopCause;
 use starling_model::spec::reserved::Environment;
 use starling_model::spec::{Run, sbatch};
 use starling_model::{JobSpec, Outcome};
+use starling_os::shared_folder;
 
-use crate::attempts::folder::{AttemptDir, GuardSpec, write_json};
+use crate::attempts::folder::{AttemptDir, GuardSpec, read_json, write_json};
 use crate::environment::set;
 use crate::scripts::Scripts;
 
@@ -40,6 +41,8 @@ const CANCEL: &str = r#"trap '' TERM; PATH=$PATH${1:+:$1}; exec scancel "${SLURM
 const REQUEUES_MAX: u32 = 20;
 /// Holds the number of an attempt's batch job, and how often that was requeued before the attempt began to run.
 pub const EARLIER_RESTARTS_FILE: &str = "inherited.json";
+/// Holds the time at which the guard of a job that keeps queuing will stop it for the site's limit.
+pub(crate) const LIMIT_STOP_FILE: &str = "limit-stop.json";
 pub(crate) const RESTARTS_VARIABLE: &str = "SLURM_RESTART_COUNT";
 const QUERY_WITHIN: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
@@ -157,6 +160,13 @@ impl AllocationRules {
 /// How often Slurm had requeued this process's batch job when it started.
 pub(crate) fn restarts() -> u32 {
     std::env::var(RESTARTS_VARIABLE).ok().and_then(|n| n.parse().ok()).unwrap_or(0)
+}
+
+/// When the attempt in this folder will be stopped for the site's limit, if its guard has said so. Blocks.
+pub fn limit_stop(dir: &AttemptDir) -> Option<WallTime> {
+    let first_node = Some(dir.file("node-0")).filter(|node| shared_folder::is_trusted(node));
+    let mut folders = first_node.into_iter().chain([dir.path().to_owned()]);
+    folders.find_map(|folder| read_json(&folder.join(LIMIT_STOP_FILE)).ok())
 }
 
 /// Names a site's time limit.

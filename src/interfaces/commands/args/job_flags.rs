@@ -42,6 +42,9 @@ pub struct RunFlags {
     /// At the time limit, fail or continue in a new attempt, as long as each one stores a checkpoint
     #[arg(long, value_name = "ACTION", value_parser = ["fail", "continue"])]
     pub on_time_limit: Option<String>,
+    /// Queue for the next attempt while the job runs, and change over when it gets room; =TIME is the shortest useful run
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub keep_queuing: Option<String>,
     /// Restart the job when it has written no log line or checkpoint for this long
     #[arg(long, value_name = "TIME")]
     pub stall_timeout: Option<String>,

@@ -311,6 +311,7 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
     rows.extend(start.map(|at| ("start after", starling_model::timestamp::to_rfc3339(at))));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));
     rows.extend(super::cost::rows(job));
+    rows.extend(job.queuing_words().map(|words| ("queuing", words)));
     rows.extend(job.expiry_words().map(|expiry| ("expires", expiry)));
     if let Some(by) = &job.cancelled_by
         && remarks::canceller(&job.reason).is_none()

@@ -33,6 +33,7 @@ pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
     put(&mut job, "start_after", flags.start_after.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));
     put(&mut job, "on_time_limit", flags.on_time_limit.clone().map(Value::from));
+    put(&mut job, "keep_queuing", flags.keep_queuing.clone().map(Value::from));
     put(&mut job, "stop_when_idle", flags.stop_when_idle.clone().map(Value::from));
     put(&mut job, "stall_timeout", flags.stall_timeout.clone().map(Value::from));
     put(&mut job, "notify", flags.notify.clone().map(Value::from));

@@ -342,6 +342,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             @if let Some(milli) = job.cost_milli { dt { "Cost" } dd { (starling_client::documents::usd(milli)) " USD" @if !job.done { " so far" } } }
             @if let Some(bytes) = job.stored_bytes.filter(|bytes| *bytes > 0 && job.array.is_none()) { dt { "Stored files" } dd { (starling_base::Bytes(bytes).to_string()) } }
             @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (html::user(&cancel.by, 200)) } }
+            @if let Some(words) = job.queuing_words() { dt { "Keeps queuing" } dd { (words) } }
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }
             }

@@ -146,6 +146,11 @@ impl BackendEvents {
                 self.capacity.nodes = nodes;
                 self.report_capacity();
             }
+            if let BackendEvent::Started { key, .. } = event
+                && self.backend.kind() == "slurm"
+            {
+                self.tell_limit_stop(key).await;
+            }
             if self.are_pauses_off
                 && let BackendEvent::Started { key, .. } = event
             {
@@ -214,6 +219,16 @@ impl BackendEvents {
         // In doubt, storing the files finds out whether there are any.
         if !matches!(tokio::time::timeout(DISK_ANSWERS_WITHIN.to_std(), look).await, Ok(Ok(false))) {
             self.core.input(Input::Data(DataEvent::NewFiles(key))).await;
+        }
+    }
+
+    async fn tell_limit_stop(&self, key: starling_protocol::api::AttemptKey) {
+        let Some(workspace) = self.backend.workspace() else { return };
+        let read = tokio::task::spawn_blocking(move || {
+            starling_supervisor::queues::allocation::limit_stop(&workspace.attempt(key))
+        });
+        if let Ok(Ok(Some(at))) = tokio::time::timeout(DISK_ANSWERS_WITHIN.to_std(), read).await {
+            self.core.input(Input::Data(DataEvent::LimitStop(key, at))).await;
         }
     }
 

@@ -241,6 +241,10 @@ pub(crate) fn reported_labels(
     for tenant in &settings.extra.jobs.preemptible_tenants {
         labels::make_preemptible(&mut all, tenant);
     }
+    // Without queued allocations, a shared cluster cannot hold room for a job that still runs elsewhere.
+    if !settings.extra.jobs.keep_queuing || settings.extra.native_queue.allocations == 0 {
+        labels::forbid_keep_queuing(&mut all);
+    }
     for (name, volume) in &settings.extra.volumes {
         labels::describe_volume(&mut all, name, volume.is_local());
     }

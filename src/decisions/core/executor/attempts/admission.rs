@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use starling_base::{Instant, JobId, Span};
 use starling_model::cause::Cause;
+use starling_model::record::attempts::queuing;
 use starling_model::record::edit::Edits;
 use starling_model::record::groups::HALTED;
 use starling_model::record::{Birth, group_address};
@@ -121,6 +122,7 @@ impl Executor {
             return self.stop(cx, key, StopReason::Drain);
         }
         self.review_unreachable(cx, key, record);
+        self.record_outlook(cx, key, record);
         let unstarted = self.attempts.get(&key).is_some_and(|a| a.phase == Phase::Starting);
         if unstarted {
             self.start(cx, gates, key, record);
@@ -287,6 +289,11 @@ pub(crate) fn start_command(
     let edits = record.part::<Edits>().time_limits;
     if edits > 0 {
         reserved::TIME_LIMIT_EDITS.set(&mut spec.env, &edits);
+    }
+    if let Some(shortest) = spec.options().shortest_run
+        && queuing::is_allowed_at(cx.view, &cx.cfg.name)
+    {
+        reserved::SHORTEST_ALLOCATION.set(&mut spec.env, &shortest);
     }
     if record.follows_only_failed_starts() {
         reserved::FIRST_RUN.set(&mut spec.env, &());

@@ -105,6 +105,7 @@ impl Executor {
                 let ran = Span::millis(cx.now.wall.0.saturating_sub(at.0));
                 self.sched.begins(&key, cx.now.mono - ran);
                 self.prestaged.release(cx, Some(key.job));
+                self.watch_if_queuing(key);
                 let spans = self.started_spans(cx, &key, at);
                 let event =
                     self.job_event("attempt.started", key.job, format!("attempt {} runs", key.epoch), spans);
@@ -220,6 +221,7 @@ impl Executor {
         cx.emit(Event { usage: self.usage(key), ..self.job_event("attempt.ended", key.job, text, spans) });
         self.save(cx, key);
         self.sync_record(cx, key);
+        self.leave_quota_to_next(cx, key);
         self.queue_changed(cx, gates);
     }
 

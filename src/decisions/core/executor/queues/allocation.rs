@@ -114,6 +114,10 @@ pub(crate) struct Allocation {
     pub staged_bytes: u64,
     /// Whether the cluster's own scheduler refused the allocation.
     pub was_refused: bool,
+    /// Whether the allocation asks only for better GPU models than its job's running attempt has.
+    pub is_narrowed: bool,
+    /// The running attempt of the same job whose batch job must end first.
+    pub follows: Option<AttemptKey>,
     /// What the coordinator was last told.
     pub told: Option<Part>,
     pub clearing: ClearanceProgress,
@@ -135,6 +139,8 @@ impl Allocation {
             line: None,
             staged_bytes: 0,
             was_refused: false,
+            is_narrowed: false,
+            follows: None,
             wait,
             told: None,
             clearing: ClearanceProgress::default(),

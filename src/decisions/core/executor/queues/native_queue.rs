@@ -11,6 +11,7 @@ use starling_model::cause::Cause;
 use starling_model::files::staging::{PartKind, PartState};
 use starling_model::mesh::feature::Feature;
 use starling_model::record::attempts::clearance::Finality;
+use starling_model::record::attempts::queuing;
 use starling_model::record::leases::pause;
 use starling_model::{JobRecord, Outcome};
 use starling_protocol::allocation::{ANY_NODE, NEEDS_ROOM, NativeQueue, set_begin, set_queued_behind};
@@ -67,7 +68,9 @@ impl Executor {
         let keys: Vec<AttemptKey> = self.allocations.open_of(record.id()).map(|(key, _)| *key).collect();
         let uncleared =
             Vec::from_iter(keys.iter().copied().filter(|key| self.clearance_ends(cx, key, record)));
-        let moved = record.as_if_moved_to(&cx.cfg.name, cx.view);
+        let outdated = Vec::from_iter(keys.iter().copied().filter(|key| self.revise_ahead(cx, key, record)));
+        let moved = queuing::as_if_waiting_at(record, cx.view, &cx.cfg.name)
+            .or_else(|| record.as_if_moved_to(&cx.cfg.name, cx.view));
         let record = moved.as_ref().unwrap_or(record);
         for key in keys {
             // The job's coordinator gives a paused attempt up only once this allocation has started.
@@ -83,12 +86,27 @@ impl Executor {
                 && !record.state.is_final()
                 && record.held.is_none()
                 && !self.allocations.all.get(&key).is_some_and(|a| a.has_wrong_begin(record, cx.now.wall));
-            if !(has_won || may_win) || uncleared.contains(&key) {
+            if !(has_won || may_win) || uncleared.contains(&key) || outdated.contains(&key) {
                 self.withdraw_allocation(cx, key);
             } else if may_win && self.allocations.is_enabled() {
                 self.submit_allocation(cx, leases, quota, key, record);
             }
         }
+    }
+
+    /// Notes how an allocation relates to its job's running attempt. Returns whether it waits for the wrong thing by
+    /// now: for fewer GPU models than the job needs, or for the end of an attempt that cannot be reached.
+    fn revise_ahead(&mut self, cx: &Context, key: &AttemptKey, record: &JobRecord) -> bool {
+        let Some(allocation) = self.allocations.all.get_mut(key) else { return false };
+        let is_narrowed = queuing::better_models(record, cx.view, &cx.cfg.name).is_some();
+        let is_outdated = allocation.stage == Stage::Queued
+            && (allocation.is_narrowed && !is_narrowed
+                || allocation.follows.is_some() && record.queued_successor().is_some());
+        let runs_here = queuing::is_ahead(record) && record.cluster_of(record.epoch) == Some(&cx.cfg.name);
+        allocation.is_narrowed = is_narrowed;
+        allocation.follows =
+            (runs_here && !is_narrowed).then_some(AttemptKey { epoch: record.epoch, ..*key });
+        is_outdated
     }
 
     /// Hands a permitted allocation to the backend. Staging needs this to be repeated.
@@ -114,8 +132,9 @@ impl Executor {
             return self.skip_allocation(cx, key.job);
         };
         if allocation.stage == Stage::Permitted {
-            allocation.is_confined =
-                record.moving.is_none() && is_confined(&record.spec, cx.view, &cx.cfg.name, cx.now.mono);
+            allocation.is_confined = record.moving.is_none()
+                && !self.moves.is_ahead(&key)
+                && is_confined(&record.spec, cx.view, &cx.cfg.name, cx.now.mono);
             if allocation.is_confined && allocation.is_uncontended && self.offers.contains_key(&key.job) {
                 // The job has no other queue place to lose.
                 self.allocations.all.remove(&key);
@@ -135,7 +154,9 @@ impl Executor {
             cx.count("allocations_queued");
         }
         set_begin(&mut start, allocation.row.begin);
-        set_queued_behind(&mut start, &self.dependents.parents_of(&key.job));
+        let mut parents = self.dependents.parents_of(&key.job);
+        parents.extend(allocation.follows);
+        set_queued_behind(&mut start, &parents);
         if allocation.add_clearance(&mut start) {
             cx.backend(BackendCommand::Start(start));
         }

@@ -10,6 +10,7 @@ use starling_protocol::api::AttemptKey;
 use starling_scheduler::schedule::Request;
 
 use super::allocation::{Allocation, AllocationRow, PROMPT_START, Stage};
+use super::clearance::is_slurm;
 use super::contention::ContentionLevel;
 use crate::executor::{Context, Executor};
 
@@ -110,6 +111,8 @@ impl Executor {
         let now = cx.now.mono;
         // The groups of a job must start together, which separate queues cannot arrange.
         if !waiting.terms.gathers
+            // Only Slurm can hold an allocation back until the job's present one has ended.
+            && (is_slurm(cx) == Some(true) || !self.follows_own_attempt(&waiting.claim))
             && self.allocations.is_enabled()
             && self.limit_for(cx, &key).is_none()
             && cx.members().has(&waiting.coordinator, Feature::NativeQueues)
@@ -225,7 +228,9 @@ impl Executor {
         let Some(room) = self.room.limiting(claim) else { return true };
         let queued = (self.allocations.open())
             .filter(|(key, a)| {
-                a.row.birth.tenant == claim.birth.tenant && !self.offers.contains_key(&key.job)
+                a.row.birth.tenant == claim.birth.tenant
+                    && !self.offers.contains_key(&key.job)
+                    && !self.moves.is_ahead(key)
             })
             .filter_map(|(key, _)| Some(room.amount(&self.requests.get(&key.job)?.claim)));
         let used = queued.fold(room.used.plus(room.elsewhere), Amount::plus);

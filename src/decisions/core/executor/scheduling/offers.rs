@@ -56,6 +56,10 @@ impl Executor {
         self.note_elsewhere(cx);
         gates.reservations.ready_promises(cx, &mut self.sched);
         let limits = self.quota_room(gates.leases, gates.quota);
+        let follows = |key: &AttemptKey| {
+            self.requests.get(&key.job).is_some_and(|waiting| self.follows_own_attempt(&waiting.claim))
+        };
+        let following = BTreeSet::from_iter(self.unfunded().filter(follows));
         let held = RefCell::new(Vec::new());
         let unfunded = RefCell::new(BTreeSet::new());
         let quota = &*gates.quota;
@@ -84,8 +88,13 @@ impl Executor {
             let takes_quota = limits.0.contains_key(&waiting.claim.birth.tenant) && !waiting.terms.token;
             let line = waiting.terms.line.map(|line| line.id).or_else(|| allocations.all.get(key)?.line);
             let mut earlier = self.attempts.range(AttemptKey { epoch: Epoch(0), ..*key }..*key);
+            let awaits_earlier = if self.moves.is_ahead(key) {
+                following.contains(key)
+            } else {
+                earlier.any(|(_, attempt)| attempt.precedes_offers(gates.leases))
+            };
             allocations.may_hold(key, now)
-                && !earlier.any(|(_, attempt)| attempt.precedes_offers(gates.leases))
+                && !awaits_earlier
                 && (waiting.terms.token || line.is_none_or(|line| !stalled.contains(&line)))
                 && !self.moves.passes_quota_on(&waiting.claim.birth.tenant, key)
                 && !(takes_quota && allocations.stage(key).is_some_and(|stage| stage.is_submitted()))

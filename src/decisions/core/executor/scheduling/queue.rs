@@ -17,6 +17,7 @@ use starling_scheduler::schedule::Request;
 
 use crate::executor::attempts::attempt::Phase;
 use crate::executor::files::prefetch::PrefetchNews;
+use crate::executor::queues::allocation::Stage;
 use crate::executor::requests::{QueuedRequest, lines};
 use crate::executor::resources::{racks, rentals};
 use crate::executor::{Context, Executor, Gates, STILL_RECORDING, Timer, USAGE_KEY};
@@ -64,10 +65,11 @@ impl Executor {
         if self.requests.get(&job).is_some_and(|w| w.claim.epoch > claim.epoch) {
             return;
         }
-        let still_recording = self
-            .of_job(&job)
-            .any(|(_, a)| a.phase == Phase::Closed || a.precedes_offers(gates.leases))
-            .then(|| STILL_RECORDING.to_owned());
+        self.note_ahead(cx, key, &terms);
+        // A job that keeps queuing keeps its place, and only its offer waits.
+        let is_recording = !self.moves.keeps_queuing(&key)
+            && self.of_job(&job).any(|(_, a)| a.phase == Phase::Closed || a.precedes_offers(gates.leases));
+        let still_recording = is_recording.then(|| STILL_RECORDING.to_owned());
         self.plan_rentals_soon(cx);
         let refused = still_recording
             .or_else(|| rentals::lacks_opt_in(cx, &terms))
@@ -105,8 +107,8 @@ impl Executor {
         let changed = self.requests.get(&job).is_none_or(differs);
         let old = self.take_request(&job);
         if let Some(old) = &old {
-            if old.claim.max_runtime != claim.max_runtime {
-                // The backend of a queued allocation must hear of the new limit.
+            if old.claim.max_runtime != claim.max_runtime || old.claim.resources != claim.resources {
+                // A queued allocation must follow the new limit, or the new choice of GPU models.
                 self.look_again(cx, job);
             }
             if old.claim.epoch != claim.epoch {
@@ -128,6 +130,9 @@ impl Executor {
             Some(old) => (old.arrived, old.prospects, old.place, old.own_victims),
             None => (arrived, Prospects::default(), None, 0),
         };
+        if self.follows_own_attempt(&claim) {
+            self.allocations.invited.insert(job);
+        }
         let gathers = terms.gathers.then_some(if terms.token { PREEMPTING_MAX } else { GATHERED_MAX });
         let coordinator = from.clone();
         let heard = now;
@@ -147,6 +152,9 @@ impl Executor {
             if let Some(most) = gathers {
                 offer.until = offer.until.max((now + cx.cfg.grant_for).min(offer.since + most));
                 cx.timers.insert((offer.until, Timer::Offers));
+            }
+            if self.moves.keeps_queuing(&key) {
+                self.fund_arrivals(cx, gates);
             }
             return self.announce_room(cx, gates, key);
         }
@@ -364,6 +372,10 @@ impl Executor {
         // A job that starts is withdrawn from all other clusters, so a pass runs only if the request blocked others.
         let mut matters = self.sched.in_front(&key);
         self.drop_request(&job);
+        if self.moves.is_ahead(&key) && self.allocations.stage(&key) == Some(Stage::Started) {
+            // The allocation has come too early to be worth a move.
+            self.withdraw_allocations(cx, job);
+        }
         if self.queues(&job) {
             self.look_again(cx, job);
         }
@@ -383,6 +395,7 @@ impl Executor {
         }
         self.drop_expired(cx);
         self.expire_moves(cx.now.mono);
+        self.tend_outlooks(cx);
         self.prestaged.release(cx, None);
         let overdue = self.prefetches.expire(cx.now.mono);
         self.fetched.extend(overdue.into_iter().map(|job| (job, None)));

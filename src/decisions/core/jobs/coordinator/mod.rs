@@ -43,6 +43,7 @@ use std::sync::Arc;
 
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, work};
 use starling_model::record::Change;
+use starling_model::record::attempts::queuing;
 use starling_model::record::extension::Amendment;
 use starling_model::record::trace::{self, SpanNote};
 use starling_model::report::{MemberView, View};
@@ -227,6 +228,7 @@ impl Coordinator {
         }
         self.drive_checkpoint(cx, job, &record);
         self.drive_relocation(cx, quota, job, &record);
+        self.keep_queuing(cx, quota, job, &record);
         self.drive_move(cx, quota, job, &record);
         self.prestage(cx, job, &record);
         match record.placement.clone() {
@@ -288,16 +290,19 @@ impl Coordinator {
         }
         let from = awake.since(record, now);
         if record.held.is_some() || lacks_files {
-            if awake.queued_move.is_none() {
+            if awake.queued_move.is_none() && awake.next_attempt.is_none() {
                 self.withdraw_all(cx, job, None);
             }
             return self.drive_at(job, now + cx.cfg.pace.idle(now.since(from)));
         }
+        let is_changeover = queuing::is_changing_over(record);
+        let patience = if is_changeover { moves::CONFIRMED_FOR } else { MOVE_TIMEOUT };
         let is_queued_at = |cluster| {
-            awake.queued_move.is_some() || awake.requests.get(cluster).is_some_and(|sent| sent.is_queued())
+            awake.queued_move.is_some()
+                || !is_changeover && awake.requests.get(cluster).is_some_and(|sent| sent.is_queued())
         };
         if let Some(intent) =
-            record.moving.as_ref().filter(|m| now.since(from) >= MOVE_TIMEOUT && !is_queued_at(&m.to))
+            record.moving.as_ref().filter(|m| now.since(from) >= patience && !is_queued_at(&m.to))
         {
             let change = Change::MoveOver { intent: intent.clone() };
             cx.propose_in_order(&record.birth, Task::Job(change), Purpose::CheckCopy);

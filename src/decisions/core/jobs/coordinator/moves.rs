@@ -2,6 +2,8 @@
 //!
 //! The placement request is an ordinary one. Its offer is kept until the attempt has ended and handed over its files.
 
+pub(super) mod keep_queuing;
+
 use starling_protocol::api::{AttemptKey, Candidate};
 
 use super::*;
@@ -9,7 +11,7 @@ use crate::moves::MoveMessage;
 
 const EXPECT_EVERY: Span = Span::secs(10);
 /// Held capacity that the target does not confirm for this long counts as gone.
-const CONFIRMED_FOR: Span = Span::secs(20);
+pub(super) const CONFIRMED_FOR: Span = Span::secs(20);
 /// A move is called off when its target has refused the job, or has not answered, for this long.
 const REFUSAL_TIMEOUT: Span = Span::secs(300);
 /// How long capacity is held for an attempt that does not stop, as when its cluster cannot be reached.
@@ -23,7 +25,7 @@ pub(super) struct QueuedMove {
     epoch: Epoch,
     /// When the target first and last confirmed that it holds capacity.
     held: Option<(Instant, Instant)>,
-    /// When the job last had a place in the target's queue.
+    /// When the job last had a place in the target's queue or, in a changeover, when that began.
     queued_at: Instant,
     /// When the target is next told to expect the job.
     expect_at: Instant,
@@ -36,9 +38,9 @@ fn is_handing_over_files(record: &JobRecord) -> bool {
 }
 
 impl Coordinator {
-    /// Whether the job's request at the target of its move must stay, although the job cannot be placed.
+    /// Whether the job's requests must stay, although the job cannot be placed.
     pub(super) fn queues_to_move(&self, job: &JobId) -> bool {
-        self.jobs.get(job).is_some_and(|awake| awake.queued_move.is_some())
+        self.jobs.get(job).is_some_and(|awake| awake.queued_move.is_some() || awake.next_attempt.is_some())
     }
 
     pub(super) fn drive_move(&mut self, cx: &mut Context, quota: &Quota, job: JobId, record: &JobRecord) {
@@ -98,7 +100,12 @@ impl Coordinator {
             || self.placer.never(&record.spec, to)
             || quota.never_fits(&record.spec).is_some();
         let sent = self.requests(&job).and_then(|requests| requests.get(to));
-        if sent.is_some_and(|sent| sent.refused.is_none() && sent.tries == 0 && !sent.has_failed()) {
+        let has_place =
+            sent.is_some_and(|sent| sent.refused.is_none() && sent.tries == 0 && !sent.has_failed());
+        // A job that keeps queuing has other places, so it does not wait for a target that has lost its room.
+        let is_changeover = queuing::is_changing_over(record);
+        let patience = if is_changeover { CONFIRMED_FOR } else { REFUSAL_TIMEOUT };
+        if has_place && !is_changeover {
             queued.queued_at = now;
         }
         let wanted = Vec::from_iter((!is_in_vain).then(|| to.clone()));
@@ -106,8 +113,7 @@ impl Coordinator {
         self.give_permits(cx, job, record);
         self.drive_at(job, self.requests_due(cx, &job));
         let drain = record.spec.requirements.replica.as_ref().map_or(Span::ZERO, |replica| replica.drain);
-        let due =
-            queued.held.map_or(queued.queued_at + REFUSAL_TIMEOUT, |(since, _)| since + STOP_TIMEOUT + drain);
+        let due = queued.held.map_or(queued.queued_at + patience, |(since, _)| since + STOP_TIMEOUT + drain);
         if let Some(intent) = record.moving.clone()
             && record.placement.is_some()
             && now >= due
@@ -121,6 +127,9 @@ impl Coordinator {
     /// Records that a cluster holds capacity for this attempt, and tells the old attempt's cluster to stop it. Returns
     /// whether the capacity is for a move that cannot use it yet.
     pub fn on_room_for_move(&mut self, cx: &mut Context, from: &PeerName, key: AttemptKey) -> bool {
+        if self.on_room_ahead(cx, from, key) {
+            return true;
+        }
         let now = cx.now.mono;
         let is_paused = self.superseded(cx, &key.job).is_some();
         let record = cx.acceptor.job_shared(&key.job).filter(|record| record.epoch.next() == key.epoch);
@@ -145,6 +154,7 @@ impl Coordinator {
 
     /// Leaves a move to another coordinator, without withdrawing its request or releasing its capacity.
     pub(super) fn hand_move_over(&mut self, job: &JobId) {
+        self.jobs.entry(*job).and_modify(|awake| awake.next_attempt = None);
         if let Some(awake) = self.jobs.get_mut(job)
             && let Some(queued) = awake.queued_move.take()
         {
@@ -152,8 +162,13 @@ impl Coordinator {
         }
     }
 
-    /// Describes a pending move, as a suffix for the summary of `why`.
-    pub(super) fn why_moving(&self, cx: &Context, record: &JobRecord, rows: &[Candidate]) -> Option<String> {
+    /// Describes the waits of the job's next attempt, as a suffix for the summary of `why`.
+    pub(super) fn why_next(&self, cx: &Context, record: &JobRecord, rows: &[Candidate]) -> String {
+        let waits = self.why_moving(cx, record, rows).unwrap_or_else(|| self.why_early(cx, record));
+        waits + &self.why_queuing(cx, record)
+    }
+
+    fn why_moving(&self, cx: &Context, record: &JobRecord, rows: &[Candidate]) -> Option<String> {
         let to = record.placement.as_ref().and(record.queues_to_move(cx.view))?;
         let queued = self.jobs.get(&record.id()).and_then(|awake| awake.queued_move.as_ref());
         if queued.is_some_and(|queued| queued.held.is_some()) {

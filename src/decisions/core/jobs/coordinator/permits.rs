@@ -106,7 +106,8 @@ impl Coordinator {
 
     /// Grants permits to the clusters that ask for one, the best first.
     pub(super) fn give_permits(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
-        if record.moving.is_none() && self.ruled_out(cx, job, record).is_empty() {
+        let is_ahead = queuing::is_ahead(record);
+        if record.moving.is_none() && !is_ahead && self.ruled_out(cx, job, record).is_empty() {
             for (cluster, sent) in
                 self.requests(&job).into_iter().flatten().filter(|(_, sent)| sent.has_failed())
             {
@@ -118,7 +119,7 @@ impl Coordinator {
             return;
         }
         let now = cx.now.mono;
-        let is_new = now.since(self.waits_since(&job, record, now)) < EVERYWHERE_AFTER;
+        let is_new = !is_ahead && now.since(self.waits_since(&job, record, now)) < EVERYWHERE_AFTER;
         for pick in self.picks(cx, job, record, 256) {
             let Some(AwakeJob { requests, .. }) = self.jobs.get_mut(&job).map(|awake| &mut **awake) else {
                 return;

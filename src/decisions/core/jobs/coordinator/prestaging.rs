@@ -62,7 +62,9 @@ impl Coordinator {
         if let Some((_, due)) = before.as_ref().filter(|(_, due)| *due > now) {
             return self.drive_at(job, *due);
         }
-        let Some(message) = message_for(cx.view, record) else { return };
+        if message_for(cx.view, record).is_none() {
+            return;
+        }
         self.drive_at(job, now + REPEAT_EVERY);
         let mut picks = self.picks(cx, job, record, 256);
         let destination = record.moving.as_ref().map(|intent| &intent.to).or(self.room_held_at(&job));
@@ -77,8 +79,7 @@ impl Coordinator {
         if cx.view.supports(&cluster, Feature::Prestaging).is_yes()
             && let Some(awake) = self.jobs.get_mut(&job)
         {
-            let body = serde_json::json!(message);
-            crate::objects::send(cx, &cluster, ObjectMessage::Named { name: PRESTAGE.into(), body });
+            send_prestage(cx, record, &cluster);
             awake.successor = Some(Successor { cluster, epoch: record.epoch, sent_at: now });
         }
     }
@@ -126,6 +127,14 @@ impl Coordinator {
             picks[at].soonest = leading;
             picks[..=at].rotate_right(1);
         }
+    }
+}
+
+/// Asks a cluster to fetch the files of the job's next attempt.
+pub(super) fn send_prestage(cx: &mut Context, record: &JobRecord, cluster: &PeerName) {
+    if let Some(message) = message_for(cx.view, record) {
+        let body = serde_json::json!(message);
+        crate::objects::send(cx, cluster, ObjectMessage::Named { name: PRESTAGE.into(), body });
     }
 }
 

@@ -246,7 +246,9 @@ impl Coordinator {
         let sizes = if wanted.len() > 1 { sizes(cx, &record.spec, wanted) } else { BTreeMap::new() };
         let fetches = Needs::of(&record.spec).is_some_and(|needs| !needs.datasets.is_empty());
         let picks = if fetches { self.picks(cx, job, record, 256) } else { Vec::new() };
-        self.choose_renter(cx, job, record, wanted);
+        // Room for the next attempt of a running job may be given back, so nothing is rented or preempted for it.
+        let is_ahead = queuing::is_ahead(record);
+        self.choose_renter(cx, job, record, if is_ahead { &[] } else { wanted });
         let line = self.line(&job, cx.now.wall);
         let dormant = line.map_or(0, |line| line.dormant as usize);
         let tail = line.is_some_and(|line| self.lines.tail(line.id) == Some(job));
@@ -255,8 +257,19 @@ impl Coordinator {
         let dropped: Vec<PeerName> = unwanted.map(|(cluster, _)| cluster.clone()).collect();
         awake.requests.retain(|c, _| !dropped.contains(c));
         awake.offers.retain(|c, _| wanted.contains(c));
-        primary_request::give_token(awake, now);
-        let primary = if fetches {
+        if std::mem::replace(&mut awake.asks_ahead, is_ahead) != is_ahead {
+            for sent in awake.requests.values_mut() {
+                sent.every = Span::ZERO;
+            }
+        }
+        if is_ahead {
+            awake.token = None;
+        } else {
+            primary_request::give_token(awake, now);
+        }
+        let primary = if is_ahead {
+            None
+        } else if fetches {
             primary_request::choose_by_score(awake, wanted, &picks)
         } else {
             primary_request::choose(awake, wanted, &sizes, cx.now.wall)
@@ -314,7 +327,10 @@ impl Coordinator {
         }
         let spec = &record.spec;
         for cluster in due {
-            let claim = request_for(record, epoch);
+            let mut claim = request_for(record, epoch);
+            if let Some(models) = queuing::better_models(record, cx.view, &cluster) {
+                claim.resources.gpu = models.to_vec();
+            }
             if !spec.datasets().is_empty() && !cx.view.members.get(&cluster).is_some_and(|m| m.serves_data())
             {
                 // The cluster would offer capacity without fetching the datasets.
@@ -328,6 +344,9 @@ impl Coordinator {
             let mut terms = renter::with_preferences(cx, &cluster, spec, terms_for(spec, quota));
             if renter.as_ref() == Some(&cluster) {
                 terms.needs.get_or_insert_default().may_rent = true;
+            }
+            if is_ahead {
+                terms.needs.get_or_insert_default().is_ahead = true;
             }
             let message = if speaks {
                 Message::ClaimWith {

@@ -63,6 +63,9 @@ pub(crate) struct AwakeJob {
     pub(super) under_notice: Option<Epoch>,
     pub(super) relocation: Option<Box<super::relocation::Relocation>>,
     pub(super) queued_move: Option<Box<super::moves::QueuedMove>>,
+    pub(super) next_attempt: Option<Box<super::moves::keep_queuing::NextAttempt>>,
+    /// Whether the requests say that the job's present attempt still runs.
+    pub(super) asks_ahead: bool,
     /// The job's entry in each cluster's own queue, made before its dependencies ended, and when that report expires.
     pub(super) early_places: BTreeMap<PeerName, (Box<Part>, Instant)>,
     pub(super) successor: Option<super::prestaging::Successor>,

@@ -143,8 +143,7 @@ impl Coordinator {
                 format!("pending ({reason}): {}{why}", tie.unwrap_or_default())
             }
         };
-        let summary =
-            summary + &self.why_moving(cx, record, &clusters).unwrap_or_else(|| self.why_early(cx, record));
+        let summary = summary + &self.why_next(cx, record, &clusters);
         let policy = self.placer.weights_of(&record.spec);
         let waits = record.groups.is_some() && record.state == JobState::Pending;
         let groups = waits.then(|| self.placer.plan_groups(&record.spec));

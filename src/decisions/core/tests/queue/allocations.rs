@@ -2,6 +2,7 @@
 
 mod clearances;
 mod dependents;
+mod keep_queuing;
 
 use starling_model::config::NativeQueueConfig;
 use starling_model::files::staging::{Part, PartKind, Staging};

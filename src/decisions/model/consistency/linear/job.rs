@@ -361,6 +361,7 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
             old.amend(&Amendment::Counterpart(which, Box::new(after.birth.clone()))).as_ref() == Ok(new)
         })
         || has_inherited(old, new)
+        || crate::record::attempts::queuing::follows(old, new)
         || old
             .clearance_changes_to(new)
             .into_iter()

@@ -47,7 +47,7 @@ impl RecordPart for Continuation {
     const KEY: &'static str = "continuation";
 }
 
-fn run_time(attempt: &AttemptSummary) -> Option<Span> {
+pub(super) fn run_time(attempt: &AttemptSummary) -> Option<Span> {
     let paused = Disturbance::paused_time(attempt.note.as_deref()).as_millis();
     Some(Span::millis(attempt.ended_at?.0.saturating_sub(attempt.started_at?.0).saturating_sub(paused)))
 }
@@ -70,6 +70,16 @@ impl JobRecord {
     pub fn runtime_left(&self) -> Option<Span> {
         let limit = self.spec.max_runtime?;
         Some(limit - self.part::<Continuation>().spent.unwrap_or(Span::ZERO).min(limit))
+    }
+
+    /// Counts the last attempt against `max_runtime`, because a changeover has cut it short as a site's limit would.
+    pub(super) fn spend_runtime(&mut self) {
+        if self.spec.max_runtime.is_some() && !self.spec.options().continue_at_limit {
+            let mut state: Continuation = self.part();
+            *state.spent.get_or_insert_default() +=
+                self.attempts.last().and_then(run_time).unwrap_or_default();
+            self.set_part(&state);
+        }
     }
 
     /// Whether this attempt has ended under a shorter time limit than the job has now.

@@ -252,7 +252,17 @@ fn the_options_of_a_job_file_are_checked_and_written_back() {
         assert!(led.features().any(|feature| feature == Feature::EndsWith));
         assert_eq!(parse_spec(render_spec(&led).as_bytes()).unwrap().spec, led);
     }
+    for (value, stored) in
+        [("true", r#"{"keep_queuing":true}"#), ("2h", r#"{"keep_queuing":true,"shortest_run":7200000000}"#)]
+    {
+        let queuing = spec(&format!("checkpoint: auto, keep_queuing: {value}"));
+        assert_eq!(queuing.env["STARLING_OPTIONS"], stored);
+        assert!(queuing.features().any(|feature| feature == Feature::KeepQueuing));
+        assert_eq!(parse_spec(render_spec(&queuing).as_bytes()).unwrap().spec, queuing);
+    }
     for (keys, cause) in [
+        ("keep_queuing: true", "checkpoints"),
+        ("checkpoint: auto, keep_queuing: 0s", "shortest run"),
         ("checkpoint: .", "whole working folder"),
         ("checkpoint: ../x", "must stay inside"),
         ("checkpoint: [a, a/b]", "overlaps"),
@@ -401,4 +411,23 @@ fn a_job_that_reads_outputs_needs_an_admission_even_once_it_has_them() {
     assert!(!reader.may_be_cleared(&cluster, WallTime(9)));
     let ready = reader.amend(&Amendment::Inherit { which: 0, from: Arc::new(source) }).unwrap();
     assert!(!ready.may_be_cleared(&cluster, WallTime(9)));
+}
+
+#[test]
+fn the_stored_wait_of_a_next_attempt_is_read_and_the_run_time_outlasts_the_list_of_attempts() {
+    use crate::record::attempts::queuing;
+
+    let mut record = submit(1, spec("checkpoint: auto, keep_queuing: true"));
+    for _ in 0..40 {
+        record = attempt(&record, Outcome::Stopped(StopCause::SiteLimit.sentence("of 1m")), &[1]);
+    }
+    let each = super::run_time(&record.attempts[0]).unwrap().as_millis();
+    let now = WallTime(record.submitted_at.0 + 80 * each);
+    assert_eq!(queuing::running_percent(&record, now), Some(50));
+
+    let stored = r#"{"epoch":40,"outlook":{"stage":"late","has_limit":true,"choice":1,"is_contended":true},"waits_at":["b"]}"#;
+    record.ext.insert("queuing".into(), serde_json::from_str(stored).unwrap());
+    let outlook =
+        queuing::Outlook { stage: queuing::Stage::Late, has_limit: true, choice: 1, is_contended: true };
+    assert_eq!(queuing::outlook(&record), Some(outlook));
 }

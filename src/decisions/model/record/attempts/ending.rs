@@ -46,6 +46,9 @@ impl JobRecord {
             last.outcome = Some(outcome.clone());
         }
         self.untie_if_unstarted(epoch);
+        if is_move && super::queuing::is_changing_over(self) {
+            self.spend_runtime();
+        }
         if let Some(of) = &mut self.group_of {
             of.halt = None;
             self.losses = self.losses.saturating_add(u32::from(outcome == Outcome::Lost));

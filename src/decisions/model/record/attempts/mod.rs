@@ -9,6 +9,8 @@ pub(super) mod continuation;
 pub mod disturbance;
 pub(super) mod ending;
 mod moves;
+#[doc(hidden)]
+pub mod queuing;
 pub mod restarts;
 pub mod stop_cause;
 pub(super) mod summary;

@@ -47,9 +47,13 @@ impl JobRecord {
         if self.placement.is_none() || self.queues_to_move(view) != Some(cluster) {
             return None;
         }
+        Some(self.as_if_stopped())
+    }
+
+    pub(super) fn as_if_stopped(&self) -> Self {
         let mut waiting = Self { placement: None, state: JobState::Pending, ..self.clone() };
         waiting.files.trees.retain(|stored| stored.role == crate::files::Role::Code);
         waiting.files.checkpointing = Default::default();
-        Some(waiting)
+        waiting
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, WallTime};
 use starling_model::Outcome;
 use starling_model::cause::Cause;
 use starling_model::record::attempts::stop_cause::StopCause;
@@ -17,11 +17,12 @@ use starling_model::spec::sbatch::REQUEUE_VARIABLE;
 use starling_os::clock;
 
 use super::notice::NoticeAllowance;
-use crate::attempts::folder::AttemptDir;
+use crate::attempts::folder::{AttemptDir, write_json_unsynced};
 use crate::guard::processes::recipients::is_handled;
 use crate::guard::{BY_SCHEDULER, Guard};
 use crate::queues::allocation::{
-    AllocationRules, AllocationState, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words, restarts,
+    AllocationRules, AllocationState, LIMIT_STOP_FILE, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words,
+    restarts,
 };
 
 /// Why an attempt was stopped whose script has called the shim of `scontrol requeue`.
@@ -156,6 +157,13 @@ impl Guard {
             canary.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok();
         if rules.continues {
             self.plan_limit_stop();
+        }
+        if let Some(stop) = &self.site.limit
+            && self.spec.options().keep_queuing
+        {
+            let at = WallTime(clock::wall().0 + stop.at.since(clock::now()).as_millis());
+            // Without the file, the job queues again only after its stop.
+            let _ = write_json_unsynced(&self.dir.file(LIMIT_STOP_FILE), &at);
         }
     }
 

@@ -9,6 +9,7 @@ use starling_base::{JobId, PeerName, WallTime};
 use starling_model::cause::{Cause, Explanation};
 use starling_model::files::Role;
 use starling_model::monitoring::samples::curves::LastMetrics;
+use starling_model::record::attempts::queuing;
 use starling_model::record::files::ResultStatus;
 use starling_model::record::leases::pause;
 use starling_model::record::measured::{cost, metrics};
@@ -88,6 +89,12 @@ pub struct JobDetails {
     /// When the running attempt reaches its time limit, in milliseconds since 1970. A pause puts that off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline_at_ms: Option<u64>,
+    /// The clusters at which the next attempt of a running job with `keep_queuing` waits.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub next_attempt_waits_at: Vec<PeerName>,
+    /// The percentage of its life for which a job with `keep_queuing` has been running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running_percent: Option<u8>,
     /// The names of the secrets that it uses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
@@ -194,6 +201,8 @@ impl JobDetails {
             deadline_at_ms: starling_model::record::edit::deadline(record).map(|at| at.0),
             attempt_causes,
             parameters: starling_model::spec::sweep::parameters(&record.spec),
+            next_attempt_waits_at: queuing::waits_at(record),
+            running_percent: queuing::running_percent(record, crate::documents::wall_now()),
             secrets,
             metrics: metrics::last(record),
             cost_milli: cost::milli(record, crate::documents::wall_now()),
@@ -258,6 +267,17 @@ impl JobDetails {
             Some(at) if at > now_ms => format!("{limit}; this attempt has {} left", brief(at - now_ms)),
             Some(_) => format!("{limit}; this attempt's time is up, unless it was paused"),
         })
+    }
+
+    /// Where the next attempt of a job with `keep_queuing` waits and how much the job has run, for people.
+    #[doc(hidden)]
+    pub fn queuing_words(&self) -> Option<String> {
+        let share = format!("it has run for {}% of its life", self.running_percent?);
+        if self.next_attempt_waits_at.is_empty() {
+            return Some(share);
+        }
+        let places = starling_base::text::names(&self.next_attempt_waits_at);
+        Some(format!("its next attempt waits at {places}; {share}"))
     }
 
     /// The folders that are kept and restored in place. A job in a list does not name them.

@@ -76,8 +76,8 @@ pub(crate) fn wait_for(api: &Api, spec: &mut JobSpec, parent: &JobRecord, on: On
     let mut options = spec.options();
     options.after_options |= is_hidden_by(Feature::JobOptions);
     options.after_fork |= is_hidden_by(Feature::Forks);
-    options.after_later_start |= is_hidden_by(Feature::LaterStarts);
     options.after_sweep |= is_hidden_by(Feature::Sweeps);
+    options.after_later_start |= is_hidden_by(Feature::LaterStarts) || is_hidden_by(Feature::KeepQueuing);
     spec.set_options(&options);
     spec.after.push(After { birth: parent.birth.clone(), on });
 }
