@@ -127,6 +127,17 @@ fn start_times_and_chains_of_arrays_hold_under_every_fault() {
     assert!(chained >= 3, "{chained}");
 }
 
+#[test]
+fn jobs_that_keep_queuing_hold_under_every_fault() {
+    let mut continued = 0;
+    for seed in 1..=6 {
+        let outcome = run(seed, &with([Queuing, Busy, Limited]));
+        holds(&outcome);
+        continued += usize::from(outcome.used.has(Queuing));
+    }
+    assert!(continued >= 3, "{continued}");
+}
+
 /// A limited tenant: what runs of it anywhere, as the machines saw it, never passes the limit.
 #[test]
 fn a_tenants_limit_holds_under_every_fault() {

@@ -13,6 +13,9 @@ use super::sandbox::{Cluster, Munge};
 
 /// How many foreign jobs wait for each node.
 const WAITING_PER_NODE: usize = 2;
+/// Slurm computes priorities once a minute at most. A job gains no age while it waits for another.
+const BY_AGE: &str =
+    "PriorityType=priority/multifactor\nPriorityWeightAge=100000\nPriorityMaxAge=60\nPriorityCalcPeriod=1";
 /// Its arguments are the gate and its seconds.
 const FOREIGN_JOB: &str = r#"#!/bin/sh
 #SBATCH --gres=gpu:4 --time=10 --chdir=/ --output=/dev/null --no-requeue
@@ -47,6 +50,8 @@ pub enum Layout {
     TwoPartitions,
     /// The second has L40S, and is drained.
     Drained,
+    /// As `Uniform`, but a job gets one minute by default, its priority is its age, and foreign jobs take 30 s.
+    ShortLimits,
 }
 
 pub struct BusySite {
@@ -68,13 +73,15 @@ impl BusySite {
         accounting.manage(&format!("add user root,nobody account=general cluster={name}"));
         let configure = |dir: &Path| {
             let usual = fs::read_to_string(dir.join("slurm.conf")).expect("slurm.conf");
-            let replaced = ["PartitionName=", "Preempt", "AccountingStorage"];
+            let mut replaced = vec!["PartitionName=", "Preempt", "AccountingStorage"];
+            replaced.extend((layout == Layout::ShortLimits).then_some("PriorityType="));
             let is_kept = |line: &&str| !replaced.iter().any(|start| line.starts_with(start));
             let conf: String = usual.split_inclusive('\n').filter(is_kept).collect();
-            let model = if layout == Layout::Uniform { "h100" } else { "l40s" };
+            let model = if matches!(layout, Layout::Uniform | Layout::ShortLimits) { "h100" } else { "l40s" };
             let (head, tail) = conf.rsplit_once("h100").expect("the second node");
             let nodes = match layout {
                 Layout::TwoPartitions => format!("{name}-n1\nPartitionName=second Nodes={name}-n2"),
+                Layout::ShortLimits => format!("ALL DefaultTime=1\n{BY_AGE}"),
                 _ => "ALL".into(),
             };
             let conf = format!("{head}{model}{tail}PartitionName=main Default=YES Nodes={nodes}\n");
@@ -116,6 +123,7 @@ impl BusySite {
     pub fn fill(&self, gate: &Gate) {
         let partitions = match self.layout {
             Layout::TwoPartitions => [("main", 500), ("second", 10)],
+            Layout::ShortLimits => [("main", 30); 2],
             _ => [("main", 10); 2],
         };
         let script = format!("{}/foreign {}", self.cluster.dir.display(), gate.1.display());

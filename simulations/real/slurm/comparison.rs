@@ -15,7 +15,7 @@ use super::harness::{cli, command, until, until_within};
 use super::peers::Peer;
 
 /// Work that takes longer counts as stuck.
-const STUCK_AFTER: Duration = Duration::from_secs(240);
+const STUCK_AFTER: Duration = Duration::from_secs(900);
 
 /// A further cluster in Starling's mesh, named `other`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -268,4 +268,36 @@ pub fn limited_idle_cluster(ground: &mut Ground) {
     case.compare(ground, |user| {
         user.sbatch("--array=1-4 --gres=gpu:2", &user.program("$SLURM_ARRAY_TASK_ID", 30))
     });
+}
+
+/// A run of 160 s, in allocations of one minute. Starling stops an attempt after 45 s, and so does each link of the chain.
+fn long_run(ground: &Ground, name: &str, other: Option<OtherCluster>) {
+    let case = Case { name, other, layout: Layout::ShortLimits, expected: "all", ..Case::default() };
+    case.compare(ground, |user| {
+        let steps = |folder: &str, goes_on: &str| {
+            let end = user.program("all", 0);
+            format!(
+                "cd {folder}; step=$(cat step || echo 0); [ $step -lt 160 ] || exit 0; end=$(($(date +%s) + 45)); \
+                 while [ $step -lt 160 ] && {goes_on}; do sleep 1; step=$((step + 1)); echo $step >new; mv new step; done; \
+                 [ $step -lt 160 ] || {{ {end}; }}"
+            )
+        };
+        if user.peer.is_some() {
+            let flags = "--gpus 4 --checkpoint auto --checkpoint-every 10s --keep-queuing=20s";
+            return user.run(flags, "", &steps("$CHECKPOINT_PATH", "true"));
+        }
+        let link = steps(&user.folder.display().to_string(), "[ $(date +%s) -lt $end ]");
+        let options = "--gres=gpu:4 --time=1";
+        (1..4).fold(user.sbatch(options, &link), |parent, _| {
+            user.sbatch(&format!("{options} --dependency=afterany:{parent}"), &link)
+        })
+    });
+}
+
+pub fn long_run_at_one_site(ground: &mut Ground) {
+    long_run(ground, "long_run_at_one_site", None);
+}
+
+pub fn long_run_at_two_sites(ground: &mut Ground) {
+    long_run(ground, "long_run_at_two_sites", Some(OtherCluster::Busy));
 }

@@ -24,6 +24,7 @@ mod home;
 mod images;
 mod inside;
 mod interruptions;
+mod keep_queuing;
 mod mesh;
 mod no_daemon;
 mod nodes;
@@ -153,6 +154,11 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     comparison::drained_node: Long,
     comparison::extended_time_limit: Long,
     comparison::limited_idle_cluster: Long,
+    comparison::long_run_at_one_site: Long,
+    comparison::long_run_at_two_sites: Long,
+    keep_queuing::six_allocations_at_two_busy_sites_give_the_result_of_one_run: Long,
+    keep_queuing::it_takes_a_gap_of_the_backfill_and_its_next_attempt_follows: Long,
+    keep_queuing::idle_time_with_a_checkpoint_of_100_mb: Long,
     ahead::a_moved_job_runs_on_until_its_turn_and_brings_its_last_checkpoint,
     ahead::a_chain_runs_before_a_later_job_and_reads_what_its_parents_wrote,
     mesh::nodes_of_a_hidden_partition_are_not_offered,

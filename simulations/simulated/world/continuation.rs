@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use starling_base::{JobId, Rng};
+use starling_model::record::attempts::stop_cause::StopCause;
 use starling_model::record::files::ResultStatus;
 use starling_model::spec::after::{After, On};
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
@@ -19,7 +20,7 @@ const BAD_ATTEMPTS: u32 = 3;
 pub struct Continuations {
     /// The jobs that continue at their time limit, and so may be given one.
     unsteady: BTreeSet<JobId>,
-    timed_out: BTreeSet<JobId>,
+    pub timed_out: BTreeSet<JobId>,
     /// The jobs of which a user has given checkpoints up.
     pub rejected: BTreeSet<JobId>,
 }
@@ -123,9 +124,13 @@ impl World {
             || arrays.into_iter().any(|birth| unmet(&After { birth, on: On::Ok }))
             || (spec.array.is_some() && self.array_finished(job) && self.result_in_doubt(job));
         let Some(record) = record else { return depends || self.continuations.timed_out.contains(&job) };
+        let is_limit =
+            |end: &Outcome| *end == Outcome::TimedOut || end.stop_cause() == Some(StopCause::SiteLimit);
         match record.attempts.last() {
             None => depends,
-            Some(last) => last.outcome == Some(Outcome::TimedOut) && record.last_to_save() < Some(last.epoch),
+            Some(last) => {
+                last.outcome.as_ref().is_some_and(is_limit) && record.last_to_save() < Some(last.epoch)
+            }
         }
     }
 }

@@ -84,6 +84,7 @@ impl World {
             spec.placement.regions = vec![format!("r{}", self.net.region[0])];
         }
         self.continue_others(spec, shape);
+        self.keep_queuing(spec, shape);
         let m = &self.machines[i];
         let first = holders::candidates(&m.views[1], &spec.placement, &code.id, &m.name);
         let Some(at) = first.first().map(|member| self.index[&member.peer]) else { return false };

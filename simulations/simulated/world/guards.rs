@@ -195,6 +195,7 @@ impl World {
         self.check_limit(i, key);
         let work = Span(500_000 + self.rng.below(self.scenario.work_max.0 - 500_000));
         let work = if super::gangs::works_long(&start) { super::gangs::OBSTACLE_WORKS } else { work };
+        let work = self.limit_attempt(i, &start).unwrap_or(work);
         let running = Running { done_at: self.t + work, ..running };
         self.note(|w| format!("{} STARTS {} epoch {}", w.machines[i].name, key.job.short(), key.epoch));
         self.machines[i].attempts.insert(key, running);

@@ -20,6 +20,7 @@ mod greedy;
 mod guards;
 mod hangs;
 mod judge;
+mod keep_queuing;
 mod keepers;
 mod last_copies;
 mod machine;

@@ -30,10 +30,11 @@ pub enum Form {
     Rented,
     Hangs,
     Later,
+    Queuing,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 25] = [
+const CHANCES: [(Form, f64); 26] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -61,6 +62,7 @@ const CHANCES: [(Form, f64); 25] = [
     (Form::Hangs, 0.4),
     // It mostly adds waiting time, so it has seeds of its own.
     (Form::Later, 0.0),
+    (Form::Queuing, 0.15),
 ];
 
 impl Form {
@@ -116,7 +118,7 @@ impl Mix {
         if form == Form::Later {
             self.add(Form::Arrays);
         }
-        if form == Form::Gangs {
+        if matches!(form, Form::Gangs | Form::Queuing) {
             self.add(Form::Checkpoints);
         }
         if matches!(form, Form::Checkpoints | Form::Datasets) {

@@ -463,6 +463,8 @@ impl Scenario {
             + if self.mix.has(Form::Gangs) { super::gangs::OBSTACLE_WORKS.scale(4, 1) } else { Span::ZERO }
             // Arrays may form one chain, and the last of them may have been submitted with the longest delay.
             + if self.mix.has(Form::Later) { super::batches::DELAY_MAX + turn.scale(2 * self.jobs as u64, 1) } else { Span::ZERO }
+            // An attempt may run to its limit, and a changeover may be called off.
+            + if self.mix.has(Form::Queuing) { super::keep_queuing::LIMIT_MAX + Span::secs(30) } else { Span::ZERO }
             // An array is several jobs.
             + if self.mix.has(Form::Arrays) { self.work_max.scale(2 * rounds, 1) + turn.scale(turns, 1) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.

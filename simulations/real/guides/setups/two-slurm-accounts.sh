@@ -36,6 +36,7 @@ for name in north south; do eventually "$name.*waits in Slurm" starling why trai
 south make_room
 #: after starling wait train
 eventually '^0$' sh -c 'squeue --format %j | grep -c starling-'
+#: covered --name week => simulations/real/slurm/keep_queuing.rs six_allocations_at_two_busy_sites_give_the_result_of_one_run
 #: check the inputs are ready
 # shellcheck source=simulations/real/guides/two_sites/same_as_sbatch.sh
 . /checkout/simulations/real/guides/two_sites/same_as_sbatch.sh

@@ -269,17 +269,6 @@ impl JobDetails {
         })
     }
 
-    /// Where the next attempt of a job with `keep_queuing` waits and how much the job has run, for people.
-    #[doc(hidden)]
-    pub fn queuing_words(&self) -> Option<String> {
-        let share = format!("it has run for {}% of its life", self.running_percent?);
-        if self.next_attempt_waits_at.is_empty() {
-            return Some(share);
-        }
-        let places = starling_base::text::names(&self.next_attempt_waits_at);
-        Some(format!("its next attempt waits at {places}; {share}"))
-    }
-
     /// The folders that are kept and restored in place. A job in a list does not name them.
     pub fn kept_folders(&self) -> &[String] {
         self.options.as_ref().map_or(&[], |options| &options.checkpoint_paths)

@@ -6,6 +6,7 @@ mod details;
 mod edit;
 mod names;
 mod outputs;
+mod queuing;
 mod repair;
 mod submit;
 mod why;
