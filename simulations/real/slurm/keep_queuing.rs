@@ -22,7 +22,7 @@ fn training(site: &SharedSite, steps: u32) -> Value {
         trap 'stopped=1' TERM
         while [ $step -lt {steps} -a -z "$stopped" ]; do
             step=$((step + 1)); sum=$(((sum * 31 + step) % 1000003))
-            echo $step $sum >state.new; mv state.new state; echo $step >>{marks}/steps; sleep 1
+            echo $step $sum >state; echo $step >>{marks}/steps; sleep 1
         done
         [ -z "$stopped" ] || {{ echo $STARLING_CLUSTER >{marks}/stopping-$STARLING_EPOCH; sleep 2; exit 1; }}
         echo sum $sum >{marks}/result"#

@@ -107,7 +107,7 @@ pub(crate) fn options(
     all
 }
 
-/// These options with `--time-min`, if the job accepts a shorter allocation than they ask for. The supervisor asks
+/// Adds `--time-min` to the options, if the job accepts a shorter allocation than they ask for. The supervisor asks
 /// Slurm which limit it has got.
 pub(crate) fn with_time_min(
     options: &[(String, String)],
