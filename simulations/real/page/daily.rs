@@ -98,7 +98,7 @@ fn a_sweep_is_compared_and_its_failed_job_is_resumed_and_run_again() {
         scene.shows("tbody th", first);
     }
     scene.fits_a_phone("array");
-    browser.click("tr:has(.state.failed) a.id");
+    browser.click("tr:has(.state.failed) a.name");
     scene.act("[data-act$=resume]", &[("max_runtime", "2x"), ("variable", "RATE=a=b")]);
     scene.shows("#ask[open] #ask-error", "max_runtime");
     browser.run("document.querySelector('#ask [name=max_runtime]').value = '2h'");

@@ -2,6 +2,7 @@
 //! or where STARLING_PICTURES says.
 #![allow(clippy::disallowed_methods, reason = "starts real processes and bounds real time")]
 
+mod comparing;
 mod daily;
 mod driver;
 mod logs;
@@ -204,7 +205,7 @@ fn views(scene: &Scene) {
     browser.click("nav a[href='/usage']");
     browser.until("usage is charted", "document.querySelectorAll('.plot rect.b0').length > 0");
     scene.looks_right("usage");
-    browser.click("nav a[href='/']");
+    browser.click("nav a[href='/overview']");
     browser.until(
         "GPUs in use",
         "document.querySelector('[aria-label^=\"22 used\"], [aria-label^=\"16 used\"]')",
@@ -233,7 +234,7 @@ fn keyboard(scene: &Scene) {
     browser.keys(ESCAPE);
     browser.until("and closed", "!document.querySelector('#keys').open");
     // Down, down, no further; up; and into the job that has the focus.
-    let at = "[...document.querySelectorAll('tr[data-href] a.id')].indexOf(document.activeElement)";
+    let at = "[...document.querySelectorAll('tr[data-href] a.name')].indexOf(document.activeElement)";
     for (key, row) in [("j", 0), ("j", 1), ("j", 1), ("k", 0)] {
         browser.keys(key);
         browser.until(&format!("{key} goes to row {row}"), &format!("{at} === {row}"));

@@ -6,7 +6,7 @@ use super::harness::cli;
 use super::sign_in::Scene;
 
 impl Scene {
-    fn submit_text(&self, change: &str) {
+    pub fn submit_text(&self, change: &str) {
         self.browser.until("the job file", "document.querySelector('#job-form')");
         self.browser
             .run(&format!("const box = document.querySelector('textarea[name=spec]'); box.value = {change}"));

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::html::{clock, cut, exact, number, remark, tenths};
+use super::html::{clock, count, cut, exact, number, remark, tenths};
 
 /// The stylesheet has this many colours, and later series share the last one.
 pub const COLOURS: usize = 9;
@@ -27,11 +27,12 @@ impl Series {
 
     /// What `pointer.js` shows for each point. Samples have single precision, whose text has no stray digits.
     fn values(&self) -> String {
-        self.finite()
-            .map(|(at, value)| format!("{at}:{}", value.clamp(f32::MIN.into(), f32::MAX.into()) as f32))
-            .collect::<Vec<_>>()
-            .join(" ")
+        self.finite().map(|(at, value)| format!("{at}:{}", single(value))).collect::<Vec<_>>().join(" ")
     }
+}
+
+fn single(value: f64) -> f32 {
+    value.clamp(f32::MIN.into(), f32::MAX.into()) as f32
 }
 
 /// What the first number of a point is.
@@ -69,6 +70,7 @@ struct Axes {
     across: HorizontalAxis,
     time: (u64, u64),
     value: (f64, f64),
+    is_logarithmic: bool,
 }
 
 impl Axes {
@@ -88,13 +90,14 @@ impl Axes {
             across: HorizontalAxis::Clock,
             time: (first, last.saturating_add(width_ms)),
             value: (0.0 - round_up(-low), high),
+            is_logarithmic: false,
         })
     }
 
     /// The points of a line. The first is repeated, so that a single one shows as a dot.
-    fn line(&self, series: &Series) -> Option<String> {
+    fn line(&self, points: impl Iterator<Item = (u64, f64)>) -> Option<String> {
         let points: Vec<String> =
-            series.finite().map(|(at, value)| format!("{:.1},{:.1}", self.x(at), self.y(value))).collect();
+            points.map(|(at, value)| format!("{:.1},{:.1}", self.x(at), self.y(value))).collect();
         Some(format!("{} {}", points.first()?, points.join(" ")))
     }
 
@@ -103,6 +106,9 @@ impl Axes {
     }
 
     fn y(&self, value: f64) -> f64 {
+        if self.is_logarithmic {
+            return HEIGHT * (self.value.1.ln() - value.ln()) / (self.value.1.ln() - self.value.0.ln());
+        }
         // Halved first, so that the difference of two huge values is still finite.
         HEIGHT * ((self.value.1 / 2.0 - value / 2.0) / (self.value.1 / 2.0 - self.value.0 / 2.0))
     }
@@ -148,7 +154,7 @@ pub fn lines(title: &str, unit: &str, series: &[Series]) -> Markup {
     let Some(axes) = Axes::around(series.iter().flat_map(Series::finite), 0) else { return empty() };
     let marks = html! {
         @for (n, one) in series.iter().enumerate() {
-            @if let Some(points) = axes.line(one) {
+            @if let Some(points) = axes.line(one.finite()) {
                 polyline class={ "a" (n.min(COLOURS - 1)) } points=(points) fill="none"
                     data-values=(one.values()) data-name=[(series.len() > 1).then(|| cut(&one.name, 120))]
                     stroke-width="2" stroke-linejoin="round" stroke-linecap="round" vector-effect="non-scaling-stroke" {}
@@ -167,28 +173,101 @@ pub(crate) fn swatch(n: usize) -> Markup {
     html! { svg.swatch viewBox="0 0 24 10" aria-hidden="true" { path class=(curve_class(n)) d="M1 5H23" {} } }
 }
 
-/// Like [`lines`], without a legend, and on a scale that fits the values: a loss may move only in its second decimal.
-pub(crate) fn curves(title: &str, across: HorizontalAxis, series: &[Series]) -> Markup {
-    let points = || series.iter().flat_map(Series::finite);
-    let Some(mut axes) = Axes::around(points(), 0) else { return empty() };
-    let (low, high) =
-        points().fold((f64::MAX, f64::MIN), |(low, high), (_, value)| (low.min(value), high.max(value)));
+/// How [`curves`] are drawn.
+#[derive(Clone, Copy)]
+pub(crate) struct CurveStyle {
+    /// The weight of earlier values in an exponential moving average, from 0 to below 1.
+    pub smoothing: f64,
+    pub is_logarithmic: bool,
+}
+
+/// A point of a curve, as it was reported and as it is drawn.
+struct Smoothed {
+    at: u64,
+    reported: f64,
+    value: f64,
+}
+
+/// The moving average is divided by the sum of its weights, so that its start is not drawn towards zero.
+fn smoothed(series: &Series, weight: f64) -> Vec<Smoothed> {
+    let mut points = Vec::new();
+    let mut value = 0.0;
+    let mut weights = 0.0;
+    for (at, reported) in series.finite() {
+        weights = weights * weight + 1.0;
+        value = value * (1.0 - 1.0 / weights) + reported / weights;
+        points.push(Smoothed { at, reported, value });
+    }
+    points
+}
+
+/// Round bounds that are close around some values: a loss may move only in its second decimal.
+fn fitted(low: f64, high: f64, is_logarithmic: bool) -> Option<(f64, f64)> {
+    if is_logarithmic && (low == high || high > 2.0 * low) {
+        let unit = 10_f64.powf(low.log10().floor());
+        let bottom = ((low / unit).floor() * unit).min(low);
+        return Some(if low == high { (low / 2.0, high * 2.0) } else { (bottom, round_up(high)) });
+    }
     // A finer unit would need long labels.
     let unit = 2.0 * 10_f64.powf(((high - low) / 4.0).max(low.abs().max(high.abs()) / 100.0).log10().floor());
-    let fitted = ((low / unit).floor() * unit, (high / unit).ceil() * unit + 0.0);
+    let bounds = ((low / unit).floor() * unit, (high / unit).ceil() * unit + 0.0);
+    (low < high && bounds.0 < bounds.1).then_some(bounds)
+}
+
+/// Like [`lines`], without a legend, and on a scale that fits the values. A logarithmic axis has no place for a value
+/// of zero or less, so the line has a gap there.
+pub(crate) fn curves(title: &str, across: HorizontalAxis, series: &[Series], style: CurveStyle) -> Markup {
+    let points = || series.iter().flat_map(Series::finite);
+    let Some(mut axes) = Axes::around(points(), 0) else { return empty() };
+    let has_place = |value: f64| !style.is_logarithmic || value > 0.0;
+    let curves: Vec<Vec<Smoothed>> = series.iter().map(|one| smoothed(one, style.smoothing)).collect();
+    let values = || {
+        curves
+            .iter()
+            .flatten()
+            .flat_map(|point| [point.reported, point.value])
+            .filter(|value| has_place(*value))
+    };
+    let (Some(low), Some(high)) = (values().reduce(f64::min), values().reduce(f64::max)) else {
+        return remark("No value is above zero, so a logarithmic axis shows none.");
+    };
     axes.across = across;
-    if low < high && fitted.0 < fitted.1 {
-        axes.value = fitted;
+    if let Some(bounds) = fitted(low, high, style.is_logarithmic) {
+        axes.value = bounds;
+        axes.is_logarithmic = style.is_logarithmic;
     }
+    let is_smoothed = style.smoothing > 0.0;
+    let values = |piece: &[Smoothed]| {
+        let text = |point: &Smoothed| {
+            let smoothed = if is_smoothed { format!(":{}", single(point.value)) } else { String::new() };
+            format!("{}:{}{smoothed}", point.at, single(point.reported))
+        };
+        piece.iter().map(text).collect::<Vec<_>>().join(" ")
+    };
     let marks = html! {
-        @for (n, one) in series.iter().enumerate() {
-            @if let Some(points) = axes.line(one) {
-                polyline class={ (curve_class(n)) @if one.points.len() == 1 { " single" } } points=(points)
-                    data-values=(one.values()) data-name=[(series.len() > 1).then(|| cut(&one.name, 120))] {}
+        @if is_smoothed {
+            @for (n, curve) in curves.iter().enumerate() {
+                @for piece in curve.split(|point| !has_place(point.reported)) {
+                    @if let Some(points) = axes.line(piece.iter().map(|point| (point.at, point.reported))) {
+                        polyline class={ "reported a" (n % (COLOURS - 1)) } points=(points) {}
+                    }
+                }
+            }
+        }
+        @for (n, curve) in curves.iter().enumerate() {
+            @for piece in curve.split(|point| !has_place(point.value)) {
+                @if let Some(points) = axes.line(piece.iter().map(|point| (point.at, point.value))) {
+                    polyline class={ (curve_class(n)) @if piece.len() == 1 { " single" } } points=(points)
+                        data-values=(values(piece)) data-name=[(series.len() > 1).then(|| cut(&series[n].name, 120))] {}
+                }
             }
         }
     };
-    frame(title, "", &axes, &[], marks)
+    let left_out = points().filter(|(_, value)| !has_place(*value)).count() as u64;
+    html! {
+        (frame(title, "", &axes, &[], marks))
+        @if left_out > 0 { p.key.late { "The logarithmic axis leaves out " (count(left_out, "value")) " of zero or less." } }
+    }
 }
 
 /// One of several charts in a panel.
@@ -228,7 +307,12 @@ fn empty() -> Markup {
 
 fn frame(title: &str, unit: &str, axes: &Axes, series: &[Series], marks: Markup) -> Markup {
     let (first, last) = axes.time;
-    let labels = labels(axes.value, unit);
+    let (low, high) = axes.value;
+    let labels = if axes.is_logarithmic {
+        [high, low.sqrt() * high.sqrt(), low].map(|value| label(value, usize::from(high < 2.0 * low), unit))
+    } else {
+        labels(axes.value, unit)
+    };
     html! {
         div.plot {
             div.y aria-hidden="true" {
@@ -236,7 +320,7 @@ fn frame(title: &str, unit: &str, axes: &Axes, series: &[Series], marks: Markup)
             }
             svg viewBox="0 0 1000 100" preserveAspectRatio="none" overflow="visible" role="img"
                 data-across=(axes.across.as_str()) data-unit=(unit)
-                aria-label={ (title) ", on a scale from " (labels[2]) " to " (labels[0]) } {
+                aria-label={ (title) ", on a " @if axes.is_logarithmic { "logarithmic " } "scale from " (labels[2]) " to " (labels[0]) } {
                 @for y in ["0", "50"] { line x1="0" y1=(y) x2="1000" y2=(y) {} }
                 (marks)
             }
@@ -279,6 +363,47 @@ mod tests {
         assert_eq!(
             [0.025, 2.5, 10.0, 1e-5].map(|value| label(value, 0, "")),
             ["0.025", "2.5", "10", "1.0e-5"]
+        );
+    }
+
+    fn drawn(values: &[f64], smoothing: f64, is_logarithmic: bool) -> String {
+        let points: Vec<(u64, f64)> = (0..).zip(values.iter().copied()).collect();
+        curves(
+            "loss",
+            HorizontalAxis::Steps,
+            &[series("a", &points)],
+            CurveStyle { smoothing, is_logarithmic },
+        )
+        .0
+    }
+
+    #[test]
+    fn a_logarithmic_axis_has_gaps_for_what_it_cannot_show_and_counts_them() {
+        let chart = drawn(&[100.0, 10.0, 0.0, -3.0, 1.0, f64::NAN], 0.0, true);
+        for part in [
+            r#"points="0.0,0.0 0.0,0.0 250.0,50.0""#,
+            r#"points="1000.0,100.0 1000.0,100.0""#,
+            "<span>10</span>",
+            "out 2 values",
+        ] {
+            assert!(chart.contains(part), "{part}: {chart}");
+        }
+        assert!(drawn(&[0.0, -1.0], 0.6, true).contains("No value is above zero"));
+        for values in [[5.0, 5.0], [1e-45, 1e30], [2.2, 2.21], [1.0, 2.0], [1.0, -9.0], [0.001, 0.3]] {
+            let chart = drawn(&values, 0.9, true);
+            assert!(
+                chart.contains("logarithmic scale") && !chart.contains("NaN") && !chart.contains("inf"),
+                "{chart}"
+            );
+        }
+    }
+
+    #[test]
+    fn smoothing_starts_at_the_first_value_and_keeps_what_was_reported() {
+        let chart = drawn(&[4.0, 1.0, f64::INFINITY, 2.0], 0.5, false);
+        assert!(
+            chart.contains(r#"data-values="0:4:4 1:1:2 3:2:2""#) && chart.contains("reported a0"),
+            "{chart}"
         );
     }
 

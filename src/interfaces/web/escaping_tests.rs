@@ -16,6 +16,7 @@ use starling_peering::eventlog::EventLog;
 use starling_protocol::api::{AttemptView, Candidate, ClaimView, Event};
 use starling_scheduler::placement::Reason;
 use starling_server::api::escape;
+use starling_server::api::files::code::{CodeDifferences, FileVersion};
 use starling_server::fake::{Fake, name};
 
 use super::tests::get;
@@ -123,6 +124,7 @@ async fn in_jobs_queues_and_events() {
         ("/jobs".into(), "name tenant reason"),
         (format!("/jobs/{open}"), "name tenant gpu command outcome held uri mover closed term kind event"),
         (format!("/jobs/{done}"), "name canceller ended"),
+        (format!("/compare?jobs={open},{done}"), "name reason ended"),
         ("/clusters".into(), "region"),
         ("/clusters/a".into(), "region name tenant phase why kind of event"),
         ("/links".into(), "region"),
@@ -138,6 +140,21 @@ async fn in_jobs_queues_and_events() {
     for path in ["/links", "/ring"] {
         stays_text(&page(&a, path).await, "region");
     }
+}
+
+#[tokio::test]
+async fn in_what_differs_between_jobs() {
+    let a = Fake::new("a");
+    let mut spec = Fake::spec("run: x");
+    spec.env.insert(hostile("variable"), hostile("value"));
+    spec.image = Some(hostile("image"));
+    let ids = [hostile_job(&a), a.put(spec)];
+    let compared = page(&a, &format!("/compare?jobs={},{}", ids[0], ids[1])).await;
+    stays_text(&compared, "name tenant gpu command variable value image");
+    let link = FileVersion { number: 1, bytes: 0, is_executable: false, link: Some(hostile("target")) };
+    let found = CodeDifferences { files: [(hostile("path"), vec![Some(link)])].into(), total: 1 };
+    let record = a.state.lock().expect("state").records[&ids[0]].clone();
+    stays_text(&job::differences::files(&[record], &[hostile("label")], &found).0, "path target label");
 }
 
 #[tokio::test]
@@ -219,6 +236,10 @@ async fn in_addresses() {
         "/audit?object=",
         "/audit?until=",
         &format!("/jobs/{id}?q="),
+        "/compare?jobs=",
+        "/compare?add=",
+        "/compare?log=",
+        &format!("/jobs/{id}?log="),
         "/ring?region=",
     ] {
         stays_text(&page(&a, &format!("{start}{text}")).await, "asked");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::response::Response;
+use futures::future::join_all;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_base::CompactSort;
@@ -15,30 +16,18 @@ use starling_protocol::api::JobFilter;
 use starling_server::api::record::resolve::LIST_MAX;
 use starling_server::api::request::input::Q;
 use starling_server::api::request::permission::Permission;
-use starling_server::api::views::address;
+use starling_server::api::views::{self, address};
 use starling_server::api::{Api, ApiError};
 use starling_server::memory::listing::{self, Listing, STATES};
 
 use super::html::{self, cut, number, select};
+use super::job::{progress, row};
 use super::layout::{Page, answer};
-use super::{MY_JOBS, check_filters, notices};
+use super::monitoring::incidents;
+use super::{MY_JOBS, OVERVIEW, check_filters, notices};
 
 /// Jobs on one page.
 const PER_PAGE: usize = 50;
-/// Columns that sort: key, heading, class.
-const COLUMNS: [(&str, &str, &str); 10] = [
-    ("id", "ID", "tight"),
-    ("name", "Name", ""),
-    ("state", "State", "tight"),
-    ("cluster", "Cluster", "tight"),
-    ("age", "Age", "n"),
-    ("ran", "Ran", "n opt"),
-    ("tenant", "Tenant", "tight opt"),
-    ("user", "User", "tight opt"),
-    ("gpus", "GPUs", "tight opt"),
-    ("tries", "Attempts", "n opt"),
-];
-
 #[derive(Deserialize, Clone, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct JobsQuery {
@@ -120,6 +109,8 @@ fn sort(jobs: &mut [&JobDetails], by: &str) {
             "user" => a.submitted_by.cmp(&b.submitted_by),
             "gpus" => a.gpu_amount().total_cmp(&b.gpu_amount()),
             "ran" => html::run_time(a, now).cmp(&html::run_time(b, now)),
+            "cost" => a.cost_milli.cmp(&b.cost_milli),
+            "stored" => a.stored_bytes.cmp(&b.stored_bytes),
             "tries" => a.epoch.cmp(&b.epoch),
             _ => b.submitted_at_ms.cmp(&a.submitted_at_ms),
         };
@@ -168,27 +159,31 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
         let mut shown: Vec<&JobDetails> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
         let folded = if query.q.is_empty() { fold_replicas(&mut shown) } else { FoldedReplicas::new() };
         sort(&mut shown, &query.sort);
+        let page = shown.chunks(PER_PAGE).nth(query.page).unwrap_or_default();
+        let mut fetches = Vec::new();
+        if query.me.is_some() {
+            for job in page {
+                fetches.push(progress::metrics(&api, job));
+            }
+        }
+        let metrics = join_all(fetches).await;
         let unfiltered = filter == JobFilter { user: query.me.clone(), ..JobFilter::default() };
         let body = html! {
             div.head { h1 { (title) } span.soft { "updated " (html::ago(list.age_ms())) } span.acts { (crate::job::submit::link(&api)) } }
-            (notices::isolated(&api))
-            (notices::missing_jobs(&list.unanswered))
-            (tabs(&query, &list, &found))
-            section.panel aria-label="Matching jobs" {
-                (search(&query, &all.jobs))
-                @if found.is_empty() && unfiltered {
-                    p {
-                        @if query.me.is_some() { "You have not submitted any jobs." } @else { "There are no jobs yet." }
-                        @if api.allows(Permission::Use) {
-                            " Submit one with " code { "starling run -- COMMAND" } " or " code { "starling submit FILE" } "."
-                        }
-                    }
-                } @else if shown.is_empty() {
-                    p { "No jobs match these filters." }
-                } @else {
-                    (table(&api, &query, &shown, &folded))
+            div.slot {
+                (notices::isolated(&api))
+                @if query.me.is_some() { (incidents::banner(&api)) }
+                (notices::missing_jobs(&list.unanswered))
+            }
+            @if found.is_empty() && unfiltered {
+                (first_steps(&api, query.me.is_some(), !all.jobs.is_empty()))
+            } @else {
+                (tabs(&query, &list, &found))
+                section.panel aria-label="Matching jobs" {
+                    (search(&query, &all.jobs))
+                    @if shown.is_empty() { p { "No jobs match these filters." } } @else { (table(&api, &query, page, &folded, &metrics)) }
+                    (html::pages(query.page, PER_PAGE, shown.len(), |page| query.with("page", &page.to_string())))
                 }
-                (html::pages(query.page, PER_PAGE, shown.len(), |page| query.with("page", &page.to_string())))
             }
             @if list.capped.iter().any(|state| in_tab(*state)) {
                 p.soft {
@@ -200,6 +195,26 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
         Ok(Page { title: title.into(), live: "jobs tick", body })
     };
     answer(&api, menu, page.await)
+}
+
+/// What stands in place of an empty list.
+fn first_steps(api: &Api, is_own: bool, has_others: bool) -> Markup {
+    html! {
+        section.panel.empty {
+            p.says { @if is_own { "You have not submitted any jobs." } @else { "There are no jobs yet." } }
+            @if api.allows(Permission::Use) {
+                p { "After " code { "starling login" } ", run this in your project's folder, which is uploaded with the job:" }
+                pre.command { "starling run --name first --gpus 1 -- python train.py" }
+                p { "To get a curve here, let your program print lines like this one:" }
+                pre.command { "starling-metrics: step=1 loss=2.31" }
+            }
+            p.soft {
+                @if views::may_submit(api) { "You can also " a href="/submit" { "try an example in the browser" } ". " }
+                "See " a href=(OVERVIEW) { "which GPUs are free" }
+                @if has_others { ", or " a href="/jobs" { "your colleagues' jobs" } } "."
+            }
+        }
+    }
 }
 
 fn tabs(query: &JobsQuery, list: &Listing, found: &[&JobDetails]) -> Markup {
@@ -236,74 +251,79 @@ fn search(query: &JobsQuery, jobs: &[JobDetails]) -> Markup {
 }
 
 /// Whether the caller may act on this job. A cluster's administrator may cancel every job that it sees.
-fn is_selectable(api: &Api, job: &JobDetails) -> bool {
+fn may_control(api: &Api, job: &JobDetails) -> bool {
     api.own_cluster().is_some() || api.require_control(&job.tenant).is_ok()
 }
 
-/// The buttons for the selected jobs, which `forms.js` keeps up to date.
-fn selection(api: &Api) -> Markup {
-    html! {
-        div id="selection" data-key="selection" data-keep {
-            label { input type="checkbox"; " " span { "Select all" } }
-            button.danger type="button" data-each="cancel" disabled { "Cancel…" }
-            @if api.own_cluster().is_none() { button.danger type="button" data-each="delete" disabled { "Delete…" } }
-        }
-    }
-}
-
-fn table(api: &Api, query: &JobsQuery, shown: &[&JobDetails], folded: &FoldedReplicas) -> Markup {
+/// One page of jobs. Only the caller's own jobs have `metrics`, a cell for each.
+fn table(
+    api: &Api,
+    query: &JobsQuery,
+    page: &[&JobDetails],
+    folded: &FoldedReplicas,
+    metrics: &[Markup],
+) -> Markup {
     let now = wall_now().0;
     let view = api.handle.view();
-    let page = || shown.iter().skip(query.page.saturating_mul(PER_PAGE)).take(PER_PAGE);
     let sorted_by = if query.sort.is_empty() { "age" } else { &query.sort };
     let link = |sort: &str| query.with("sort", sort);
+    let heading =
+        |key: &str, title: &str, class: &str| html::sorting_heading((title, class), key, sorted_by, &link);
+    // One's own jobs are listed by how they are doing, and everybody's by whose they are.
+    let is_own = query.me.is_some();
     html! {
-        @if page().any(|job| is_selectable(api, job)) { (selection(api)) }
-        table.rows.jobs {
+        (row::selection(api, page.iter().any(|job| may_control(api, job))))
+        div.scroll { table.rows.jobs {
             thead {
                 tr {
-                    @for (key, heading, class) in COLUMNS { (html::sorting_heading((heading, class), key, sorted_by, &link)) }
+                    th {} (heading("name", "Name", "")) (heading("id", "ID", "tight opt")) (heading("state", "State", "tight"))
+                    @if is_own {
+                        th scope="col" { "Last metrics" } th.n scope="col" { "Time left" }
+                        (heading("cost", "Cost", "n")) (heading("stored", "Stored", "n opt"))
+                    }
+                    (heading("cluster", "Cluster", "tight")) (heading("age", "Age", "n")) (heading("ran", "Ran", "n opt"))
+                    @if !is_own {
+                        (heading("tenant", "Tenant", "tight opt")) (heading("user", "User", "tight opt"))
+                        (heading("gpus", "GPUs", "tight opt")) (heading("tries", "Attempts", "n opt"))
+                    }
                     th scope="col" { "Reason" }
                 }
             }
             tbody {
-                @for job in page() {
+                @for (n, job) in page.iter().enumerate() {
                     @let cluster = last_cluster(job);
                     tr data-key=(job.id) data-href={ "/jobs/" (job.id) } {
-                        td.tight {
-                            @if is_selectable(api, job) {
-                                input type="checkbox" value=(job.id) aria-label={
-                                    (cut(&job.name, 48)) " (" (job.id.short())
-                                    @if let Some(user) = &job.submitted_by && api.handle.has_users() { ", of " (html::user(user, 24)) }
-                                    ")"
-                                };
-                            }
-                            (html::job_link(job.id))
-                        }
-                        td {
-                            (cut(&job.name, 48))
+                        (row::checkbox(api, job))
+                        td.title {
+                            (row::name(job))
                             @if let Some(service) = job.service.as_deref() {
                                 @if let Some(more) = folded.get(&(&job.tenant, service)).filter(|more| **more > 0) {
                                     " " a.soft href=(query.with("q", service)) { "and " (html::count(*more, "more replica")) }
                                 }
                             }
                         }
-                        td.tight { (html::job_state(job)) }
-                        td.tight.wide { @if cluster.is_empty() { span.soft { (html::UNKNOWN) } } @else { (cluster) } }
-                        td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
-                        td.n.opt { (html::run_time(job, now).map_or_else(|| html::UNKNOWN.into(), html::brief)) }
-                        td.tight.opt { (cut(&job.tenant, 24)) }
-                        td.tight.opt { (html::user(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
-                        td.tight.opt {
-                            (job.gpu_share.map_or_else(|| number(job.gpus), |share| share.to_string()))
-                            " " span.soft { (cut(&gpu_model(job, &view), 20)) }
+                        td.tight.opt { span.id.soft { (job.id.short()) } }
+                        td.tight.status { (html::job_state(job)) }
+                        @if let Some(metrics) = metrics.get(n) {
+                            (metrics) (progress::time_left(job, now)) (progress::cost(job)) (progress::stored(job))
                         }
-                        td.n.opt { (job.epoch) }
-                        td.why { (cut(&job.summary(), 140)) }
+                        td.tight.unknown[cluster.is_empty()] { @if cluster.is_empty() { (html::UNKNOWN) } @else { (cluster) } }
+                        td.n.fit data-after=" ago" { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
+                        td.n.fit.opt { (html::run_time(job, now).map_or_else(|| html::UNKNOWN.into(), html::brief)) }
+                        @if !is_own {
+                            td.tight.opt { (cut(&job.tenant, 24)) }
+                            td.tight.opt { (html::user(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
+                            td.tight.opt {
+                                (job.gpu_share.map_or_else(|| number(job.gpus), |share| share.to_string()))
+                                " " span.soft { (cut(&gpu_model(job, &view), 20)) }
+                            }
+                            td.n.fit.opt { (job.epoch) }
+                        }
+                        td.why { (row::reason(job)) }
                     }
                 }
             }
-        }
+        } }
     }
 }
 

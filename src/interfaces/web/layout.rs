@@ -31,7 +31,7 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
     let body = html! {
         a.skip href="#main" { "Skip to content" }
         header.top {
-            a.brand href="/" aria-label="Starling overview" { (PreEscaped(ICON)) span { "Starling" } }
+            a.brand href="/" aria-label="Starling home" { (PreEscaped(ICON)) span { "Starling" } }
             nav aria-label="Views" {
                 (links(api, &VIEWS, menu))
                 @if administers { a href=(ADMIN_VIEWS[0].0) aria-current=[in_admin.then_some("true")] { "Admin" } }

@@ -45,7 +45,9 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 pub use serve::{serve, serve_with};
+use starling_model::users::Role;
 use starling_peering::PeerHandle;
+use starling_server::api::request::input::Q;
 use starling_server::api::request::permission::Permission;
 use starling_server::api::services::trial;
 use starling_server::api::{Api, ApiError, Routes, Watched};
@@ -66,11 +68,14 @@ const ICON: &str = include_str!("assets/icon.svg");
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
+const OVERVIEW: &str = "/overview";
 const MY_JOBS: &str = "/my-jobs";
+const COMPARE: &str = "/compare";
+const COMPARE_FILES: &str = "/compare/files";
 
 /// Views in the order of the menu: address, name.
 const VIEWS: [(&str, &str); 10] = [
-    ("/", "Overview"),
+    (OVERVIEW, "Overview"),
     (MY_JOBS, "My jobs"),
     ("/jobs", "Jobs"),
     ("/services", "Services"),
@@ -106,10 +111,13 @@ pub fn router_with(handle: Arc<dyn PeerHandle>, watched: Watched) -> Router {
 /// The page's routes, beside the API's.
 fn routes() -> Routes {
     Routes::default()
-        .get("/", Permission::View, mesh::overview::overview)
+        .get("/", Permission::View, home)
+        .get(OVERVIEW, Permission::View, mesh::overview::overview)
         .get("/jobs", Permission::View, jobs::jobs)
         .get("/jobs/{id}", Permission::View, job::job)
         .get(MY_JOBS, Permission::View, jobs::my_jobs)
+        .get(COMPARE, Permission::View, job::compare::compare)
+        .get(COMPARE_FILES, Permission::View, job::compare::files)
         .get("/submit", Permission::Use, job::submit::submit)
         .get("/services", Permission::View, services::services)
         .get("/services/{name}", Permission::View, services::service)
@@ -136,6 +144,15 @@ fn routes() -> Routes {
         .get("/page/icon.svg", Permission::Public, || async { asset("/page/icon.svg") })
         .get("/favicon.ico", Permission::Public, || async { asset("/page/icon.svg") })
         .map(|router| router.layer(axum::middleware::map_response(sealed)))
+}
+
+/// A member lands on its own jobs. Everybody else is here to watch the mesh, and lands on the overview.
+async fn home(State(api): State<Api>) -> Response {
+    if api.handle.has_users() && api.principal().role == Role::Member && api.own_cluster().is_none() {
+        jobs::my_jobs(State(api), Ok(Q(jobs::JobsQuery::default()))).await
+    } else {
+        mesh::overview::overview(State(api)).await
+    }
 }
 
 fn asset(path: &str) -> Response {
@@ -180,7 +197,7 @@ fn before_token(request: &Request<axum::body::Body>) -> Option<Response> {
         _ => {
             let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
             let of_the_page = VIEWS.iter().chain(&ADMIN_VIEWS).any(|(view, _)| *view == path)
-                || path == "/submit"
+                || ["/", "/submit", COMPARE, COMPARE_FILES].contains(&path)
                 || ["/jobs/", "/services/", "/tenants/", "/datasets/", "/clusters/"]
                     .iter()
                     .any(|start| path.starts_with(start));

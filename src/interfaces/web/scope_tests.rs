@@ -173,6 +173,7 @@ async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_cac
     ];
     let others = [
         format!("/jobs/{own}"),
+        format!("/compare?jobs={own}"),
         "/tenants/vision".into(),
         "/datasets/vision-data".into(),
         "/services/vision-chat".into(),
@@ -206,6 +207,43 @@ async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_cac
 }
 
 #[tokio::test]
+async fn a_comparison_treats_another_tenants_job_as_one_that_does_not_exist() {
+    let scene = scene().await;
+    let [own, other] = scene.jobs;
+    let path = format!("/compare?jobs={own},{other}");
+    assert!(scene.page(Role::Admin, &path).await.contains("speech-runs"));
+    let page = scene.page(Role::Viewer, &path).await;
+    assert!(
+        page.contains("Compare 1 job<") && page.contains("is left out") && !page.contains("speech"),
+        "{page}"
+    );
+    let files = scene.ask(Role::Member, &format!("/compare/files?jobs={own},{other}")).await;
+    assert_eq!(files.status(), StatusCode::NOT_FOUND);
+    assert!(scene.page(Role::Viewer, "/jobs").await.contains("data-compare"));
+}
+
+#[tokio::test]
+async fn only_a_member_of_a_mesh_with_users_lands_on_its_own_jobs() {
+    let scene = scene().await;
+    scene.fake.others.lock().expect("others").clear();
+    assert!(scene.page(Role::Member, "/").await.contains("data-view=\"Overview\""));
+    let directory = &scene.fake.directory;
+    directory
+        .change(WallTime(1), |edit| starling_peering::users::add(edit, "ada", Default::default()))
+        .expect("added");
+    for (role, path, view) in [
+        (Role::Member, "/", "My jobs"),
+        (Role::Member, "/overview", "Overview"),
+        (Role::Viewer, "/", "Overview"),
+        (Role::Admin, "/", "Overview"),
+    ] {
+        assert!(scene.page(role, path).await.contains(&format!("data-view=\"{view}\"")), "{role} at {path}");
+    }
+    let page = scene.page(Role::Member, "/").await;
+    assert!(page.contains(&format!("href=\"/jobs/{}\">vision-runs<", scene.jobs[0])), "{page}");
+}
+
+#[tokio::test]
 async fn buttons_follow_the_role() {
     let scene = scene().await;
     let job = format!("/jobs/{}", scene.jobs[0]);
@@ -217,7 +255,7 @@ async fn buttons_follow_the_role() {
         assert_eq!(scene.page(role, "/storage").await.contains("data-act"), drains, "{role}");
         assert_eq!(scene.page(role, "/services/vision-chat").await.contains("data-act"), cancels, "{role}");
         assert_eq!(scene.page(role, "/services/vision-chat").await.contains("Try it"), cancels, "{role}");
-        for control in ["/submit", "data-each", "checkbox"] {
+        for control in ["/submit", "data-each"] {
             assert_eq!(scene.page(role, "/jobs").await.contains(control), cancels, "{role}: {control}");
         }
     }

@@ -31,6 +31,9 @@ async fn every_view_is_whole_and_sealed() {
     for path in VIEWS.iter().chain(&ADMIN_VIEWS).map(|(path, _)| (*path).to_owned()).chain([
         format!("/jobs/{id}"),
         format!("/jobs/{}", &id[..6]),
+        "/".into(),
+        "/compare".into(),
+        format!("/compare?jobs={id},zzzzzz&smooth=0.9&log=loss&sort=-index"),
         "/submit".into(),
         format!("/submit?from={id}"),
         "/clusters/a".into(),
@@ -62,6 +65,9 @@ async fn what_is_not_there_is_a_page_with_its_status() {
         ("/jobs/!!", StatusCode::BAD_REQUEST),
         ("/clusters/nowhere", StatusCode::NOT_FOUND),
         ("/links?show=colour", StatusCode::BAD_REQUEST),
+        ("/compare?smooth=NaN", StatusCode::BAD_REQUEST),
+        ("/compare?smooth=1", StatusCode::BAD_REQUEST),
+        ("/compare/files?jobs=zzzzzz", StatusCode::NOT_FOUND),
         ("/jobs?nothing=1", StatusCode::BAD_REQUEST),
     ] {
         let (status, headers, text) = get(&fake, path).await;

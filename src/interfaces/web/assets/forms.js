@@ -9,8 +9,8 @@ const forms = (() => {
   }
   const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.!?]$/.test(text) ? "" : ".");
   const parsed = (text) => { try { return JSON.parse(text); } catch { return null; } };
-  // What the page does after a submit, and after anything else has changed.
-  let on = { submitted() {}, changed() {} };
+  // What the page does after a submit, after anything else has changed, and with jobs to compare.
+  let on = { submitted() {}, changed() {}, compare() {} };
 
   // An error of the API as a `heading` with `details` to list, and as one text, the `refusal`.
   function explain({ code, message, hint, details: all = [] }) {
@@ -114,6 +114,8 @@ const forms = (() => {
     Object.assign($("input", bar), { checked: chosen === all, indeterminate: chosen > 0 && chosen < all });
     $("span", bar).textContent = chosen > 0 ? `${chosen} selected` : "Select all";
     for (const button of $$("button", bar)) button.disabled = chosen === 0;
+    const compare = $("[data-compare]", bar), most = Number(compare.dataset.compare);
+    Object.assign(compare, { disabled: chosen < 2 || chosen > most, textContent: chosen > most ? `Compare at most ${most}` : "Compare" });
   }
   function askForEach({ verb, risk, run }) {
     // The list goes on changing behind the dialog, so exactly the jobs that it names are changed.
@@ -151,6 +153,7 @@ const forms = (() => {
   document.addEventListener("click", (e) => {
     const each = e.target.closest("button[data-each]")?.dataset.each;
     if (each) askForEach(EACH[each]);
+    if (e.target.closest("button[data-compare]")) on.compare(boxes().filter((box) => box.checked).map((box) => box.value));
   });
 
   return { call, explain, update, start(handlers) { on = handlers; } };

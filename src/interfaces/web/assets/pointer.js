@@ -16,6 +16,10 @@ const pointer = (() => {
   };
   let position = null;
 
+  function digits(value) {
+    const shown = Number.isInteger(value) && Math.abs(value) < 1e9 ? value : Number(value.toPrecision(6));
+    return shown && Math.abs(shown) < 1e-4 ? shown.toExponential() : shown;
+  }
   function nearest(svg, { x, y }) {
     const box = svg.getBoundingClientRect();
     let best = null;
@@ -37,10 +41,10 @@ const pointer = (() => {
     const found = svg && nearest(svg, position);
     tip.hidden = !found;
     if (!found) return;
-    const { name, values } = found.line.dataset, [at, value] = values.split(" ")[found.n].split(":").map(Number);
-    const shown = Number.isInteger(value) && Math.abs(value) < 1e9 ? value : Number(value.toPrecision(6));
-    const label = tip.firstChild, amount = `${shown && Math.abs(shown) < 1e-4 ? shown.toExponential() : shown} ${svg.dataset.unit}`.trim();
-    label.replaceChildren(Object.assign(document.createElement("b"), { textContent: amount }), [` · ${ACROSS[svg.dataset.across](at)}`, name].filter(Boolean).join("\n"));
+    const { name, values } = found.line.dataset, [at, value, smoothed] = values.split(" ")[found.n].split(":").map(Number);
+    const label = tip.firstChild, amount = `${digits(value)} ${svg.dataset.unit}`.trim();
+    const lines = [` · ${ACROSS[svg.dataset.across](at)}`, smoothed !== undefined && `smoothed: ${digits(smoothed)}`, name];
+    label.replaceChildren(Object.assign(document.createElement("b"), { textContent: amount }), lines.filter(Boolean).join("\n"));
     Object.assign(tip.style, { left: `${found.left}px`, top: `${found.top}px` });
     const left = Math.max(4, Math.min(found.left - label.offsetWidth / 2, document.documentElement.clientWidth - label.offsetWidth - 4));
     label.style.left = `${left - found.left}px`;

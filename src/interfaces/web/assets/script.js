@@ -78,7 +78,7 @@
     if (mine !== generation) return;
     if (!response.headers.get("Content-Type")?.startsWith("text/html")) {
       const why = await session.reason(response);
-      // A view that the user may not see, or no longer may, gives way to the overview.
+      // A view that the user may not see, or no longer may, gives way to the first page.
       if (response.status === 403 && !push && url !== "/") { history.replaceState(null, "", "/"); await load("/"); }
       complain(why);
       return;
@@ -105,8 +105,21 @@
     ages();
     logViewer.update();
     forms.update();
+    inline();
     if (push && !stay) { scrollTo(0, 0); $("main")?.focus({ preventScroll: true }); }
     pointer.update();
+  }
+
+  // A part that is costly to make and never changes is fetched once, from a view of its own.
+  const inlined = new WeakSet();
+  async function inline() {
+    for (const e of $$("[data-inline]").filter((e) => !inlined.has(e))) {
+      inlined.add(e);
+      const text = await ask(e.dataset.inline, { headers: { Accept: "text/html" } }).then((response) => response.text()).catch(() => "");
+      const view = new DOMParser().parseFromString(text, "text/html"), part = $("[data-part]", view);
+      // After a failure, the link to that view stays.
+      if (part) e.replaceChildren(...part.childNodes); else e.prepend($(".says", view) ?? "");
+    }
   }
 
   // One refresh runs at a time, and a view that is slow to make is fetched less often.
@@ -347,7 +360,7 @@
     if (button) button.textContent = `Theme: ${now === "system" ? "auto" : now}`;
   }
 
-  const GO = { o: "/", j: "/jobs", m: "/my-jobs", s: "/services", n: "/tenants", u: "/usage", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
+  const GO = { o: "/overview", j: "/jobs", m: "/my-jobs", s: "/services", n: "/tenants", u: "/usage", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
   let waiting = "";
   document.addEventListener("keydown", (e) => {
     if (e.ctrlKey || e.metaKey || e.altKey || /^(INPUT|SELECT|TEXTAREA)$/.test(e.target.nodeName)) {
@@ -362,7 +375,7 @@
     if (e.key === "n") $("a[rel=next]")?.click();
     if (e.key === "p") $("a[rel=prev]")?.click();
     if (e.key === "j" || e.key === "k") {
-      const rows = $$("tr[data-href] a.id, tbody th a").filter((a) => a.offsetParent);
+      const rows = $$("tr[data-href] :is(a.id, a.name), tbody th a").filter((a) => a.offsetParent);
       const at = rows.indexOf(document.activeElement);
       rows[Math.max(0, Math.min(rows.length - 1, at + (e.key === "j" ? 1 : -1)))]?.focus();
     }
@@ -381,7 +394,11 @@
       toast([existed ? "This job had already been submitted." : "This is the new job.", ...warnings].join(" "), warnings.length > 0);
     },
     changed: refresh,
+    compare(ids) {
+      const drawing = [...new URLSearchParams(location.search)].filter(([name]) => ["smooth", "log"].includes(name));
+      load([`/compare?jobs=${ids.join(",")}`, `${new URLSearchParams(drawing)}`].filter(Boolean).join("&"), { push: true });
+    },
   });
-  if (!session.onSignInPage()) { localize(document); ages(); logViewer.update(); follow(); }
+  if (!session.onSignInPage()) { localize(document); ages(); logViewer.update(); inline(); follow(); }
   new MutationObserver(() => theme(false)).observe(document.body, { childList: true });
 })();

@@ -9,8 +9,12 @@ use starling_model::monitoring::samples::{
     self, CPU, GPU_POWER, GPU_UTILIZATION, METRICS_MAX, RESOURCES, STEP, Samples,
 };
 
-use crate::chart::{self, HorizontalAxis, Series};
+use super::query::JobQuery;
+use crate::chart::{self, CurveStyle, HorizontalAxis, Series};
 use crate::html::{and_more, count, cut, panel, sentence};
+
+/// The weights of earlier values that are offered for smoothing, as in TensorBoard.
+const SMOOTHING: [&str; 4] = ["", "0.6", "0.9", "0.97"];
 
 /// The samples of one attempt, and its name in a legend.
 pub(crate) struct Run {
@@ -43,7 +47,7 @@ fn by_step(all: &Samples, metric: &str) -> Option<Vec<(u64, f64)>> {
     points.is_sorted_by_key(|(step, _)| *step).then_some(points)
 }
 
-fn curve(runs: &[Run], metric: &str, in_sequence: bool) -> Markup {
+fn curve(runs: &[Run], metric: &str, in_sequence: bool, query: &JobQuery) -> Markup {
     let by_time = |Run { samples, .. }: &Run| -> Vec<(u64, f64)> {
         let start = if in_sequence { 0 } else { samples.started_at_ms };
         let Some(series) = samples.metrics.get(metric) else { return Vec::new() };
@@ -69,11 +73,41 @@ fn curve(runs: &[Run], metric: &str, in_sequence: bool) -> Markup {
         if in_sequence { runs.iter().rev().find_map(|run| run.samples.metrics.get(metric)) } else { None };
     let last = newest.map(|series| format!("last {}", samples::number(series.newest().unwrap_or(f64::NAN))));
     let title = cut(metric, samples::NAME_MAX);
-    chart::titled(&title, &last.unwrap_or_default(), chart::curves(&title, across, &series))
+    let style = CurveStyle { smoothing: query.smooth, is_logarithmic: query.is_logarithmic(metric) };
+    let has_diverged =
+        |run: &&Run| run.samples.metrics.get(metric).is_some_and(|series| series.newest().is_none());
+    let diverged: Vec<String> = runs.iter().filter(has_diverged).map(|run| cut(&run.name, 48)).collect();
+    html! {
+        div data-key={ "chart " (title) } {
+            div.head {
+                h3 { (title) " " span.note { (last.unwrap_or_default()) } }
+                span.acts.tabs {
+                    a href=(query.with_other_axis(metric)) data-stay aria-current=[style.is_logarithmic.then_some("true")]
+                        aria-label={ "Log scale for " (title) } { "Log scale" }
+                }
+            }
+            (chart::curves(&title, across, &series, style))
+            @if !diverged.is_empty() { p.key.late { "Ends in a value that is not finite, which is not drawn: " (diverged.join("; ")) "." } }
+        }
+    }
+}
+
+fn smoothing(query: &JobQuery) -> Markup {
+    html! {
+        nav.tabs.smoothing aria-label="Smoothing" {
+            span.soft { "Smoothing" }
+            @for weight in SMOOTHING {
+                @let is_chosen = weight.parse::<f64>().unwrap_or(0.0) == query.smooth;
+                a href=(query.with(&[("smooth", weight)])) data-stay aria-current=[is_chosen.then_some("true")] {
+                    @if weight.is_empty() { "off" } @else { (weight) }
+                }
+            }
+        }
+    }
 }
 
 /// A chart for each reported metric, with a line for each run. Runs `in_sequence` are the attempts of one job.
-pub(crate) fn curves(runs: &[Run], in_sequence: bool, note: &str) -> Markup {
+pub(crate) fn curves(runs: &[Run], in_sequence: bool, note: &str, query: &JobQuery) -> Markup {
     let mut metrics: BTreeSet<&str> =
         runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).compact_collect();
     let is_by_step =
@@ -84,9 +118,15 @@ pub(crate) fn curves(runs: &[Run], in_sequence: bool, note: &str) -> Markup {
     let mut drawn = runs.iter().flat_map(|run| &run.samples.metrics).filter(|(name, _)| *name != STEP);
     let has_means =
         drawn.any(|(_, series)| series.points.len() > 1 && samples::reports(series).next().is_none());
+    // A job's own page has a notice for its ignored values.
+    let with_gaps = runs.iter().filter(|run| !in_sequence && run.samples.ignored > 0).count() as u64;
     let body = html! {
-        div.charts { @for metric in metrics.iter().take(METRICS_MAX) { (curve(runs, metric, in_sequence)) } }
+        (smoothing(query))
+        div.charts { @for metric in metrics.iter().take(METRICS_MAX) { (curve(runs, metric, in_sequence, query)) } }
         (and_more(metrics.len().saturating_sub(METRICS_MAX) as u64))
+        @if with_gaps > 0 {
+            p.key { "Some values of " (count(with_gaps, "job")) " were not finite or not valid, and are not drawn. Each job's page says why." }
+        }
         @if has_means { p.key { "An earlier release kept only the mean of each interval, so a curve may not end on the last value." } }
         @if runs.len() > 1 {
             p.key {
@@ -156,8 +196,13 @@ mod tests {
     #[test]
     fn runs_are_overlaid_by_step_or_else_from_their_own_starts() {
         let first = || run(0, ["step=100 loss=2.4", "step=200 loss=2.2"]);
-        let stepped =
-            curves(&[first(), run(9_000_000, ["step=200 loss=2.2", "step=300 loss=2.1"])], false, "").0;
+        let stepped = curves(
+            &[first(), run(9_000_000, ["step=200 loss=2.2", "step=300 loss=2.1"])],
+            false,
+            "",
+            &JobQuery::default(),
+        )
+        .0;
         assert_eq!(stepped.matches("<polyline").count(), 2, "{stepped}");
         assert!(stepped.contains(">step 100<") && stepped.contains(">step 300<"), "{stepped}");
         assert!(stepped.contains("on a scale from 2") && !stepped.contains("<b>"), "{stepped}");
@@ -166,8 +211,22 @@ mod tests {
             "{stepped}"
         );
         for lines in [["loss=1", "loss=2"], ["step=9 loss=1", "step=1 loss=2"]] {
-            let timed = curves(&[first(), run(9_000_000, lines)], false, "").0;
+            let timed = curves(&[first(), run(9_000_000, lines)], false, "", &JobQuery::default()).0;
             assert!(timed.contains(">after 11.0 s<") && !timed.contains(">step 100<"), "{timed}");
+        }
+    }
+
+    #[test]
+    fn a_divergence_is_named_and_each_metric_has_its_own_axis() {
+        let query = JobQuery { log: "loss".into(), smooth: 0.9, ..JobQuery::default() };
+        let drawn = curves(&[run(0, ["step=1 loss=2 acc=0", "step=2 loss=nan acc=1"])], false, "", &query).0;
+        for part in [
+            "which is not drawn: &lt;b&gt;.",
+            "loss, on a logarithmic",
+            "acc, on a scale",
+            "?smooth=0.9&amp;log=loss,acc",
+        ] {
+            assert!(drawn.contains(part), "{part}: {drawn}");
         }
     }
 
@@ -180,7 +239,7 @@ mod tests {
             |points: [u32; 2]| serde_json::json!({ "points": points, "last": 1, "mean": 1, "peak": 1 });
         let old = serde_json::json!({ "metrics": { "step": series([5, 15]), "loss": series([3, 2]) } });
         let samples = serde_json::from_value(old).expect("samples");
-        let drawn = curves(&[Run { name: "old".into(), samples }], true, "").0;
+        let drawn = curves(&[Run { name: "old".into(), samples }], true, "", &JobQuery::default()).0;
         assert!(drawn.contains("\"5:3 15:2\"") && drawn.contains("only the mean"), "{drawn}");
     }
 }

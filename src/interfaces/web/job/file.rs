@@ -12,6 +12,8 @@ pub(crate) struct JobFile {
     pub lacks_credentials: bool,
     /// The job's `run`, as a shell would take it.
     pub command: Option<String>,
+    /// The file as JSON. A hidden variable is null.
+    pub keys: serde_json::Value,
 }
 
 impl JobFile {
@@ -19,7 +21,12 @@ impl JobFile {
         let whole = render_spec(spec);
         let Ok(Preview { yaml, json, hidden, .. }) = Preview::new(whole.as_bytes(), None) else {
             let text = without_credentials(&whole);
-            return Self { lacks_credentials: text != whole, text, command: None };
+            return Self {
+                lacks_credentials: text != whole,
+                text,
+                command: None,
+                keys: serde_json::Value::Null,
+            };
         };
         let words: Vec<&str> =
             json["run"].as_array().into_iter().flatten().filter_map(|word| word.as_str()).collect();
@@ -28,11 +35,12 @@ impl JobFile {
             ["sh" | "/bin/sh", "-c", script] => Some(script.to_owned()),
             _ => Some(words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")),
         };
-        Self { text: yaml, lacks_credentials: !hidden.is_empty() || json.get("redacted").is_some(), command }
+        let lacks_credentials = !hidden.is_empty() || json.get("redacted").is_some();
+        Self { text: yaml, lacks_credentials, command, keys: json }
     }
 }
 
-pub(super) fn shell_word(text: &str) -> String {
+fn shell_word(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-=:,+@%".contains(c));
     if is_plain { text.into() } else { shell_quoted(text) }
 }

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use starling_client::documents::JobDetails;
 use starling_server::api::views::address;
 
-use super::JobQuery;
+use super::query::JobQuery;
 use crate::html::{self, panel};
 
 const STREAMS: [(&str, &str); 2] = [("stdout", "Standard output"), ("stderr", "Standard error")];
@@ -39,6 +39,9 @@ pub(super) fn logs(job: &JobDetails, query: &JobQuery) -> Markup {
             input type="search" name="q" value=(query.q) aria-label="Search the whole log"
                 placeholder="Search the whole log (Enter)" maxlength="100" autocomplete="off";
             (choices(job, query))
+            @for (name, value) in query.choices() {
+                @if matches!(name, "smooth" | "log") { input type="hidden" data-key=(name) name=(name) value=(value); }
+            }
             a.button id="log-download" href=(whole) download={ (file) ".log" } { "Download" }
         }
         div id="logs" data-keep data-key={ (source) " " (query.more) " " (query.q) } data-src=(source)

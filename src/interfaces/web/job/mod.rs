@@ -2,13 +2,17 @@
 
 mod actions;
 pub(crate) mod charts;
+pub(crate) mod compare;
+pub(crate) mod differences;
 pub(crate) mod file;
 pub(crate) mod files;
 mod logs;
 mod order;
 mod parts;
+pub(crate) mod progress;
+mod query;
+pub(crate) mod row;
 pub(crate) mod submit;
-mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod waterfall;
@@ -16,14 +20,13 @@ pub(crate) mod waterfall;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use serde::Deserialize;
 use starling_client::documents::{
     AttemptDocument, CandidateDocument, JobDetails, SamplesWithNotices, TraceDocument, WhyDetails, wall_now,
 };
-use starling_client::logs::Source;
 use starling_model::cause::Cause;
 use starling_model::files::staging::{PartState, Staging};
 use starling_model::record::recovery;
+use starling_model::spec::sweep::script::GeneratedScript;
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_server::api::monitoring::curves::Source as SamplesSource;
 use starling_server::api::monitoring::{samples, trace};
@@ -33,7 +36,7 @@ use starling_server::api::{Api, ApiError, jobs};
 
 use self::charts::{Run, curves, notices, resources};
 use self::file::JobFile;
-use self::sweep::Sweep;
+use self::query::JobQuery;
 use self::waterfall::waterfall;
 use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, folded, panel, sentence};
 use super::layout::{Page, answer};
@@ -45,24 +48,8 @@ const EVENTS_MAX: usize = 200;
 const ATTEMPTS_CHARTED: usize = 8;
 /// Clusters whose obstacles a waiting job's page names outside the folded table.
 const OBSTACLES_MAX: usize = 5;
-const SEARCH_CHARS_MAX: usize = 100;
 /// The most characters of the command in the heading. The folded job file has the rest.
 const COMMAND_CHARS_MAX: usize = 2_000;
-
-/// The query of a job's page, which chooses the logs to show or filters an array's jobs.
-#[derive(Deserialize, Default)]
-#[serde(default)]
-pub struct JobQuery {
-    q: String,
-    attempt: Option<u64>,
-    rank: Option<u32>,
-    stream: Option<Source>,
-    /// A longer tail, or the lines around each match.
-    more: bool,
-    state: Option<JobState>,
-    sort: String,
-    page: usize,
-}
 
 /// The view.
 pub async fn job(
@@ -71,15 +58,11 @@ pub async fn job(
     query: Result<Q<JobQuery>, ApiError>,
 ) -> Response {
     let page = async {
-        let Q(query) = query?;
-        if query.q.chars().count() > SEARCH_CHARS_MAX {
-            return Err(ApiError::BadRequest(format!(
-                "the search is longer than {SEARCH_CHARS_MAX} characters; shorten it"
-            )));
-        }
-        super::check_filters(&[&query.sort])?;
+        let Q(mut query) = query?;
+        query.check()?;
         let (job, found) = resolve::resolve_details(&api, &id?.0).await?;
         let record = resolve::get(&api, job).await?;
+        query.path = format!("/jobs/{job}");
         Box::pin(render(&api, &record, &query, found.warning())).await
     };
     answer(&api, "/jobs", page.await)
@@ -107,17 +90,17 @@ async fn render(
         _ => None,
     };
     let file = JobFile::of(&record.spec);
-    let sweep = file.command.as_deref().and_then(Sweep::read);
+    let sweep = file.command.as_deref().and_then(GeneratedScript::read);
     let index = job.array_of.as_ref().map(|of| of.index);
     let command = sweep.as_ref().map(|sweep| sweep.command(index, 4 * COMMAND_CHARS_MAX)).or(file.command);
     let buttons = actions::actions(api, record, &job, why.as_ref(), array.as_ref());
     let mut sampled = None;
     let (lead, is_final) = match &job.array {
-        Some(array) => parts::of_array(api, record, array, &sweep.unwrap_or_default(), query).await?,
-        None if !job.groups.is_empty() => parts::of_groups(api, &job).await,
+        Some(array) => parts::of_array(api, record, array, sweep.as_ref(), query).await?,
+        None if !job.groups.is_empty() => parts::of_groups(api, &job, query).await,
         None => {
             let (charts, has_all);
-            (charts, sampled, has_all) = attempts_compared(api, record).await;
+            (charts, sampled, has_all) = attempts_compared(api, record, query).await;
             (html! { (logs::logs(&job, query)) div.slot { (charts) } }, has_all)
         }
     };
@@ -151,7 +134,11 @@ async fn render(
 }
 
 /// The curves of a job's attempts, the samples of the newest that has run, and whether all could be fetched.
-async fn attempts_compared(api: &Api, record: &JobRecord) -> (Markup, Option<SamplesWithNotices>, bool) {
+async fn attempts_compared(
+    api: &Api,
+    record: &JobRecord,
+    query: &JobQuery,
+) -> (Markup, Option<SamplesWithNotices>, bool) {
     let samples::JobSamples { newest, stretches } = samples::of_job(api, record).await;
     let skipped = stretches.len().saturating_sub(ATTEMPTS_CHARTED);
     let mut runs = Vec::new();
@@ -169,7 +156,7 @@ async fn attempts_compared(api: &Api, record: &JobRecord) -> (Markup, Option<Sam
     }
     let note = if skipped > 0 { format!("the last {ATTEMPTS_CHARTED} attempts") } else { String::new() };
     let charts = html! {
-        (curves(&runs, true, &note))
+        (curves(&runs, true, &note, query))
         @if !missing.is_empty() { p.soft { "The metrics of " (missing.join(", ")) " cannot be fetched at the moment." } }
     };
     (charts, newest, missing.is_empty())

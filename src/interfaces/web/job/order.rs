@@ -1,30 +1,64 @@
-//! Sorts the jobs of an array by a parameter, or by the last value of a metric.
+//! Sorts the jobs of an array or a comparison by a parameter, or by the last value of a metric.
 
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use starling_base::CompactSort;
 use starling_client::documents::JobDetails;
+use starling_model::spec::sweep::Parameters;
 use starling_server::api::Api;
 
 use super::parts::sampled;
-use super::sweep::Sweep;
 
+/// Parameters that have a column.
+pub(super) const PARAMETERS_MAX: usize = 12;
 /// Each job's metrics are fetched from its cluster, so only so many are compared.
 pub(super) const SORTED_MAX: usize = 1_000;
 const FETCHED_AT_ONCE: usize = 32;
 const FETCHED_WITHIN: Duration = Duration::from_secs(15);
 
-/// Sorts by `metric:NAME` or `parameter:POSITION`, downwards after a `-`. Jobs without a value come last.
+/// A job in a table that compares jobs.
+#[derive(Clone)]
+pub(super) struct Row<'a> {
+    /// What the table and the legend call it.
+    pub label: String,
+    pub job: &'a JobDetails,
+    pub parameters: Parameters,
+}
+
+impl Row<'_> {
+    pub fn parameter(&self, name: &str) -> Option<&str> {
+        self.parameters.get(name).map(String::as_str)
+    }
+}
+
+/// The parameters that have a column, in the order in which they first appear.
+pub(super) fn parameter_names(rows: &[Row]) -> Vec<String> {
+    let mut names = Vec::new();
+    for name in rows.iter().flat_map(|row| row.parameters.keys()) {
+        if names.len() < PARAMETERS_MAX && !names.contains(name) {
+            names.push(name.clone());
+        }
+    }
+    names
+}
+
+/// Sorts by `name`, `metric:NAME` or `parameter:POSITION`, downwards after a `-`. Jobs without a value come last.
 /// Returns for how many jobs the metric could not be fetched.
-pub(super) async fn sort(api: &Api, jobs: &mut Vec<(u32, &JobDetails)>, sweep: &Sweep, by: &str) -> usize {
+pub(super) async fn sort(api: &Api, jobs: &mut Vec<Row<'_>>, names: &[String], by: &str) -> usize {
     let (key, is_down) = by.strip_prefix('-').map_or((by, false), |key| (key, true));
+    if key == "name" {
+        jobs.compact_sort_by(|a, b| a.label.cmp(&b.label));
+    }
+    if is_down && !key.contains(':') {
+        jobs.reverse();
+    }
     let mut values: Vec<(Option<f64>, Option<&str>)> = vec![(None, None); jobs.len()];
     let mut unknown = 0;
     if let Some(metric) = key.strip_prefix("metric:") {
         let mut fetches = Vec::new();
-        for (n, &(_, job)) in jobs.iter().enumerate().take(SORTED_MAX) {
-            fetches.push(last_value(api, n, job, metric));
+        for (n, row) in jobs.iter().enumerate().take(SORTED_MAX) {
+            fetches.push(last_value(api, n, row.job, metric));
         }
         let fetches = stream::iter(fetches).buffer_unordered(FETCHED_AT_ONCE);
         let mut fetches = Box::pin(fetches.take_until(tokio::time::sleep(FETCHED_WITHIN)));
@@ -36,12 +70,10 @@ pub(super) async fn sort(api: &Api, jobs: &mut Vec<(u32, &JobDetails)>, sweep: &
             }
         }
     } else if let Some(position) = key.strip_prefix("parameter:").and_then(|n| n.parse::<usize>().ok()) {
-        for (value, (index, _)) in values.iter_mut().zip(jobs.iter()) {
-            let text = sweep.value(*index, position);
+        for (value, row) in values.iter_mut().zip(jobs.iter()) {
+            let text = names.get(position).and_then(|name| row.parameter(name));
             *value = (text.and_then(|text| text.parse().ok()), text);
         }
-    } else if is_down {
-        jobs.reverse();
     }
     let mut order: Vec<usize> = (0..jobs.len()).collect();
     order.compact_sort_by(|&m, &n| {
@@ -53,7 +85,7 @@ pub(super) async fn sort(api: &Api, jobs: &mut Vec<(u32, &JobDetails)>, sweep: &
             .then(if is_down { within.reverse() } else { within })
             .then(m.cmp(&n))
     });
-    *jobs = order.into_iter().map(|n| jobs[n]).collect();
+    *jobs = order.into_iter().map(|n| jobs[n].clone()).collect();
     unknown
 }
 

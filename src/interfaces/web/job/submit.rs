@@ -21,6 +21,8 @@ max_runtime: 1h
 # env: {BATCH_SIZE: 64}
 # secrets: [HF_TOKEN]
 # outputs: [results]
+# For a job with each combination, write {lr} and {seed} in run:
+# sweep: {lr: [1e-4, 3e-4], seed: 1..3}
 run: |
   set -e
   echo "Hello from $STARLING_CLUSTER"
@@ -83,6 +85,7 @@ fn edited(record: &JobRecord, spec: &JobSpec) -> Markup {
             "This submits a new job, and leaves " (html::job_link(record.id())) " as it is. It starts without that job's checkpoint."
             @if spec.code().is_some() { " Keep the " code { "code:" } " block to reuse the files." }
             @if record.array_of.is_some() { " It is an array with only this index, so its " code { "STARLING_ARRAY_COUNT" } " is 1." }
+            @if record.array_of.is_some() && spec.options().sweep.is_some() { " Remove " code { "array:" } " to run every trial." }
         }
         @if file.lacks_credentials {
             div.notice.warn {

@@ -2,6 +2,7 @@
 
 use starling_base::JobId;
 use starling_model::record::extension::Amendment;
+use starling_model::spec::origin::GitState;
 use starling_model::{JobState, Outcome};
 use starling_server::fake::Fake;
 
@@ -87,4 +88,92 @@ async fn a_job_is_shown_and_edited_without_its_credentials() {
     assert!(command.contains(">train 'a b' --api-key ") && !page.contains("opensesame"), "{page}");
     let form = get(&fake, &format!("/submit?from={id}")).await.2;
     assert!(form.contains("is left out") && form.contains("LR:") && !form.contains("opensesame"), "{form}");
+}
+
+#[tokio::test]
+async fn a_comparison_shows_only_what_differs_and_no_credential() {
+    let fake = Fake::new("a");
+    let ids = [("0.1", "opensesame", ", DEBUG: 1"), ("0.2", "othersesame", "")].map(|(rate, token, more)| {
+        let env = format!("{{HF_TOKEN: {token}, SHARED: 1{more}}}");
+        let mut spec =
+            Fake::spec(&format!("name: train\nenv: {env}\nrun: train --lr {rate} --api-key {token}"));
+        GitState::new(&rate[2..].repeat(40), more.is_empty()).expect("a commit").write(&mut spec.env);
+        fake.put(spec)
+    });
+    let page = get(&fake, &format!("/compare?jobs={0},{1},{0}", ids[0], ids[1])).await.2;
+    let label = format!("train ({})", ids[1].short());
+    for part in [
+        "Compare 2 jobs",
+        "--lr <mark>0.2</mark>",
+        "env.DEBUG",
+        "not set",
+        "222222222222",
+        "uncommitted",
+        "not compared",
+        &label,
+    ] {
+        assert!(page.contains(part), "{part}: {page}");
+    }
+    for part in ["sesame", "SHARED", "STARLING_GIT"] {
+        assert!(!page.contains(part), "{part}: {page}");
+    }
+}
+
+#[tokio::test]
+async fn an_array_stands_for_its_jobs_in_a_comparison_up_to_the_limit() {
+    let fake = Fake::new("a");
+    let array = fake.put(Fake::spec("name: trial\nrun: x\narray: 0-29\n"));
+    let record = fake.state.lock().expect("state").records[&array].clone();
+    let children = (0..30).map(|rank| record.child(rank).expect("a job"));
+    fake.state.lock().expect("state").records.extend(children.map(|child| (child.id(), child)));
+    let single = fake.put(Fake::spec("name: baseline\nrun: x"));
+    let page = get(&fake, &format!("/compare?jobs={array}&add=baseline")).await.2;
+    for part in [
+        "Compare 24 jobs",
+        ">baseline<",
+        ">trial-22<",
+        "leaves out 7 jobs",
+        &format!("?jobs={array},{single}&"),
+    ] {
+        assert!(page.contains(part), "{part}: {page}");
+    }
+    let (status, _, page) = get(&fake, &format!("/compare?jobs={}", "abcd,".repeat(25))).await;
+    assert!(status == 400 && page.contains("At most 24 jobs"), "{page}");
+}
+
+#[tokio::test]
+async fn a_list_gives_no_reason_for_a_plain_success() {
+    let fake = Fake::new("a");
+    for code in [0, 3] {
+        let id = fake.put(Fake::spec("run: x"));
+        fake.place(id, "a");
+        fake.close(id, code);
+    }
+    let page = get(&fake, "/jobs").await.2;
+    assert_eq!((page.matches("\"why\">").count(), page.matches("\"why\"></td>").count()), (2, 1), "{page}");
+}
+
+#[tokio::test]
+async fn a_sweep_has_its_parameters_as_a_key_and_as_a_generated_script() {
+    let script = "# parameters: [\"lr\", \"api_key\"]\ncase $((STARLING_ARRAY_INDEX / 1 % 2)) in\n\
+        0) _0=0.1 _1=opensesame;;\n1) _0=1e-05 _1=opensesame;;\nesac\nexec train \"$_0\" \"$_1\"";
+    let generated = serde_json::json!({ "array": "0-1", "run": script }).to_string();
+    let keyed = "sweep: {lr: [0.1, 1e-05], api_key: [opensesame]}\nrun: train {lr} {api_key}";
+    for file in [keyed, &generated] {
+        let fake = Fake::new("a");
+        let array = fake.put(Fake::spec(file));
+        let record = fake.state.lock().expect("state").records[&array].clone();
+        let trials = [0, 1].map(|rank| record.child(rank).expect("a trial"));
+        fake.state.lock().expect("state").records.extend(trials.map(|trial| (trial.id(), trial)));
+        for path in [format!("/jobs/{array}?"), format!("/compare?jobs={array}&")] {
+            let page = get(&fake, &format!("{path}sort=parameter:1")).await.2;
+            let table =
+                page.split("<tbody>").nth(1).and_then(|rest| rest.split("</tbody>").next()).expect("a table");
+            let places = [">1e-05<", ">0.1<"].map(|value| table.find(value).expect(value));
+            assert!(
+                places.is_sorted() && page.contains(">lr ▴<") && !table.contains("sesame"),
+                "{path}: {page}"
+            );
+        }
+    }
 }

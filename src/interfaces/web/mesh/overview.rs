@@ -1,4 +1,4 @@
-//! Renders `GET /`: capacity, job counts, utilization over time, and the tree of regions and clusters.
+//! Renders `GET /overview`: capacity, job counts, utilization over time, and the tree of regions and clusters.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use starling_server::api::Api;
 use starling_server::memory::listing::{self, Listing};
 use starling_server::memory::{Gpus, SAMPLE_EVERY, Sample};
 
-use crate::clusters;
 use crate::html::{self, UNKNOWN, cell, number, panel, percent};
 use crate::layout::{Page, answer};
 use crate::monitoring::incidents;
 use crate::notices::{reachability, reported};
+use crate::{OVERVIEW, clusters};
 
 /// With more clusters than this, node groups are on the clusters' own pages only.
 const NODES_SHOWN_UP_TO: usize = 12;
@@ -33,7 +33,7 @@ pub async fn overview(State(api): State<Api>) -> Response {
         div.pair { (models(&list)) (utilization(&api.memory.samples(), reachable)) }
         (tree(&list))
     };
-    answer(&api, "/", Ok(Page { title: "Overview".into(), live: "view tick", body }))
+    answer(&api, OVERVIEW, Ok(Page { title: "Overview".into(), live: "view tick", body }))
 }
 
 /// The GPUs and the running attempts of some clusters.

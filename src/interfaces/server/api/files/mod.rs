@@ -3,6 +3,7 @@
 //! A peer stores only what the job's placement allows it to, and streams everything else to or from a peer that may.
 //! Transfers run on the data service's threads, together with their connection.
 
+pub mod code;
 pub mod download;
 pub(crate) mod live;
 pub(crate) mod storage;
