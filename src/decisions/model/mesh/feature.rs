@@ -312,6 +312,8 @@ impl JobOptions {
             keep_queuing,
             shortest_run: _,
             stall_timeout: _,
+            // No feature is needed, because an older peer gives the job the home of any other job with mounts.
+            keeps_home: _,
             warn_all: _,
             local_rank: _,
             reads_outputs: _,

@@ -44,6 +44,10 @@ pub struct JobOptions {
     /// An attempt is restarted when it has written no log line or checkpoint for this long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stall_timeout: Option<Span>,
+    /// The job has the usual home folder although it has mounts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[doc(hidden)]
+    pub keeps_home: bool,
     /// The stop signal goes to every process, including a program's workers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub warn_all: bool,

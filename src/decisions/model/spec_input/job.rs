@@ -105,6 +105,9 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
     let mut requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
     requirements.mounts = mounts.unwrap_or_default();
+    if let Some(field) = fields.take("keep_home", m) {
+        options.keeps_home = super::mounts::keeps_home(field, &requirements.mounts, m);
+    }
     requirements.checkpoint_auto = auto.unwrap_or(false);
     requirements.start_by =
         fields.take("start_by", m).and_then(|f| super::requirements::start_by(f, &groups, array.as_ref(), m));

@@ -65,6 +65,7 @@ job_keys! {
         start_by(text()): "duration, or time with an offset | at most 30 days, or such as `2030-06-01T08:00:00+02:00` | none | lets the job [wait for cheaper or cleaner electricity](capacity.md#let-a-job-wait) until then; a duration counts from the submission",
         volumes(list(LIST_MAX)): "name or list | at most 32 | none | volumes to mount, from those that a [cluster offers](volumes.md); the job runs only at a cluster that offers all of them to its tenant",
         mounts(entries("mounts")): "list | at most 64 | none | files that appear at paths of the job's choice; see [`mounts`](#mounts)",
+        keep_home(flag()): "true or false | no mount below `~` | `false` | a job with `mounts` has the usual home folder, in place of an empty one of its own",
         shm_size(text()): "size | 1 MiB to 1 PiB | chosen by the backend | the size of `/dev/shm` in a pod or a local container; it has no effect on Slurm or without a container",
         min_driver(amount()): "version | up to four numbers | any | the oldest GPU driver that the job accepts, such as `535` or `535.104.05`; see [driver versions](../how-to/resources.md#require-a-driver-or-cuda-version)",
         min_cuda(amount()): "version | up to four numbers | any | the CUDA version that the driver must support, such as `12.4`",

@@ -48,6 +48,15 @@ pub(super) fn read(
     mounts
 }
 
+/// Reads the key `keep_home`. Mounts below `~` need a home that is the attempt's own.
+pub(super) fn keeps_home(field: Field, mounts: &[Mount], m: &mut Mistakes) -> bool {
+    let keeps = field.clone().flag(m) == Some(true);
+    if keeps && mounts.iter().any(|mount| mount.destination().0 == Base::Home) {
+        field.wrong(m, "must be false for a job with a mount below ~");
+    }
+    keeps
+}
+
 fn read_mount(item: Field, m: &mut Mistakes) -> Option<Mount> {
     let mut fields = Fields::of(item, m)?;
     if !fields.has("at") {
@@ -117,6 +126,7 @@ mod tests {
             ("mounts: [{at: /x, folder: /etc}]", "relative"),
             ("mounts: [{at: /x, data: a}, {at: /x/y}]", "overlaps the mount at /x"),
             ("mounts: [{at: '~', data: a}]", "would replace"),
+            ("mounts: [{at: '~/x', data: a}]\nkeep_home: true", "a mount below ~"),
             ("mounts: [{at: x}]\nworkdir: /home/ada", "attempt's own"),
             ("mounts: [{at: /x, upload: y}]", "starling submit"),
             ("mounts: [{at: /x, data: a}]\ndata: {uri: a, stage: stream}", "whole dataset"),

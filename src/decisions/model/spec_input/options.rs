@@ -94,6 +94,7 @@ pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Valu
         ("connect", (!options.connect.is_empty()).then(|| connect.collect())),
         ("ends_with", options.leader_rank.map(Value::from).or(options.leader_group.clone().map(Value::from))),
         ("keep_queuing", shortest_run.or(options.keep_queuing.then_some(json!(true)))),
+        ("keep_home", options.keeps_home.then_some(Value::Bool(true))),
         ("notify", options.notify.map(|notify| json!(notify))),
         ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
         ("slurm", (!options.slurm.is_empty()).then(|| json!(options.slurm))),

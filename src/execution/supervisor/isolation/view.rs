@@ -42,6 +42,9 @@ struct MountPlan {
     /// The folders that may have been restored from a checkpoint.
     #[serde(default)]
     kept: Vec<String>,
+    /// The job has asked for the usual home folder.
+    #[serde(default)]
+    keeps_home: bool,
 }
 
 /// If the job has mounts, puts the helper in front of its command. `binary` is this binary's path where the job runs.
@@ -61,6 +64,7 @@ pub fn wrap_always(spec: &JobSpec, binary: &str, has_own_root: bool, argv: &mut 
         command,
         has_own_root,
         kept: spec.options().checkpoint_paths,
+        keeps_home: spec.options().keeps_home,
     };
     environment::set(env, PLAN_VARIABLE, serde_json::json!(plan));
 }
@@ -131,7 +135,10 @@ fn exec(
     command.env_remove(PLAN_VARIABLE);
     if !plan.mounts.is_empty() {
         let view = view().context("the job's mounts could not be set up")?;
-        command.env("HOME", &view.home).current_dir(&view.workdir);
+        command.current_dir(&view.workdir);
+        if !plan.keeps_home {
+            command.env("HOME", &view.home);
+        }
         command.envs(std::env::var_os("HOME").map(|home| ("STARLING_HOST_HOME", home)));
     }
     crate::program::adjust(&mut command, true);

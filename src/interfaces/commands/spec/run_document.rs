@@ -67,6 +67,9 @@ pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
         (!args.data.is_empty()).then(|| args.data.iter().map(|text| data_entry(text)).collect()),
     );
     let mounts: Vec<Value> = flags.mount.iter().map(|(at, data)| json!({ "at": at, "data": data })).collect();
+    // An empty home would hide the packages and caches that the job finds without the flag.
+    let keeps_home = !mounts.is_empty() && flags.mount.iter().all(|(at, _)| !at.starts_with('~'));
+    put(&mut job, "keep_home", keeps_home.then_some(Value::Bool(true)));
     put(&mut job, "mounts", (!mounts.is_empty()).then_some(Value::Array(mounts)));
     let outputs = match (list(&args.output), args.output_to.as_ref().map(ToString::to_string)) {
         (Some(paths), Some(to)) => Some(json!({ "paths": paths, "to": to })),

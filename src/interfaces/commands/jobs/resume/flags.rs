@@ -15,10 +15,11 @@ use crate::spec::{named_files, run_document, shell_script};
 use crate::{CommandContext, Failure, plain};
 
 /// The flags of `run` that do not apply, and why.
-const REFUSED: [(&str, &str); 8] = [
+const REFUSED: [(&str, &str); 9] = [
     ("tenant", "a job's files stay with its tenant"),
     ("region", "a job's regions decide where its files are stored; --cluster chooses where it runs"),
     ("array", "name one job as ID.INDEX, or all failed ones with --failed"),
+    ("mount", "the job keeps its mounts; `starling run` makes one with others"),
     ("no_upload", "the job keeps its code unless you give --workdir"),
     ("hold", "the new job must take over the old one's files at once"),
     ("after", "the new job keeps the dependencies of the old one"),
