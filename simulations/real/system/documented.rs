@@ -83,6 +83,7 @@ fn resuming(a: &mut Asker, mesh: &Mesh) {
     }
     a.ask(mesh, "alpha", Method::PATCH, &format!("/v1/jobs/{id}"), json!({"priority": 40})).expect("changed");
     a.post(mesh, &format!("/v1/local/notifications/{id}"), Value::Null);
+    a.post(mesh, "/v1/local/inputs", json!({"job": id, "selection": "latest"}));
     a.post(mesh, &format!("/v1/jobs/{id}/cancel"), Value::Null);
     a.get(mesh, &format!("/v1/jobs/{id}/wait"));
     let next = a.post(mesh, &format!("/v1/jobs/{id}/resume"), json!({"max_runtime": "1h"}));

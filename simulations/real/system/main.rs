@@ -95,6 +95,7 @@ mod surroundings;
 mod three_peers;
 mod trace;
 mod training_commands;
+mod training_inputs;
 mod training_outputs;
 mod training_paths;
 mod training_saves;

@@ -151,6 +151,7 @@ impl Peer {
                 if is_edit {
                     self.tell_about_edit(&result);
                 }
+                self.with(|parts, cx| parts.coordinator.on_trials_taken(cx, &result));
                 self.with(|_, cx| removal::on_result(cx, token, job, result))
             }
             Purpose::Place(job) => self.on_placed(job, result),

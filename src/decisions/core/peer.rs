@@ -185,6 +185,9 @@ impl Peer {
                 self.with(|_, cx| removal::begin(cx, token, &birth, *amendment))
             }
             Input::Data(DataEvent::Unnotified { token }) => self.list_unnotified(token),
+            Input::Data(DataEvent::AwaitingTrials { token }) => {
+                self.with(|parts, cx| parts.coordinator.list_awaiting_trials(cx, token))
+            }
             Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
             Input::Data(DataEvent::NodeDisks(disks)) => self.on_node_disks(disks),
             Input::Data(DataEvent::Racks(racks)) => {

@@ -264,6 +264,12 @@ pub enum DataEvent {
         /// Names the request.
         token: u64,
     },
+    /// Asks for the jobs that this peer coordinates and that wait for the files of an ended array. It is answered like
+    /// `Input::Client`.
+    AwaitingTrials {
+        /// Names the request.
+        token: u64,
+    },
     /// The API changes a job's record. It is answered like `Input::Client`, with that record.
     Amend {
         /// Names the request.

@@ -128,6 +128,14 @@ fn versions(dataset: &DatasetDocument) -> Markup {
     panel("Versions", fetched_now(), body)
 }
 
+/// The page of a dataset, or of the job whose files are staged under this name.
+fn address_of(name: &str) -> String {
+    match name.strip_prefix("job-").and_then(|id| id.parse::<starling_base::JobId>().ok()) {
+        Some(job) => format!("/jobs/{job}"),
+        None => format!("/datasets/{name}"),
+    }
+}
+
 /// The panel of a job's page that names the versions it reads; empty if it reads none.
 pub(super) fn of_job(job: &JobDocument) -> Markup {
     let Some(files) = job.files.as_ref().filter(|files| !files.datasets.is_empty()) else {
@@ -136,7 +144,7 @@ pub(super) fn of_job(job: &JobDocument) -> Markup {
     let rows = html! {
         @for used in &files.datasets {
             tr {
-                td { a href={ "/datasets/" (used.name) } { (cut(&used.name, 48)) } }
+                td { a href=(address_of(&used.name)) { (cut(&used.name, 48)) } }
                 td.n { (used.version) }
                 td.n.opt { (html::number(used.files)) }
                 td.n { (Bytes(used.bytes)) }

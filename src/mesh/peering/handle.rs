@@ -386,6 +386,11 @@ pub trait PeerHandle: Send + Sync + 'static {
     async fn unnotified(&self) -> Result<ClientResponse, CallError> {
         Ok(ClientResponse::Jobs(Vec::new()))
     }
+    /// Lists some of the jobs that it coordinates and that wait for the files of an ended array.
+    #[doc(hidden)]
+    async fn awaiting_trials(&self) -> Result<ClientResponse, CallError> {
+        Ok(ClientResponse::Jobs(Vec::new()))
+    }
     /// Settings in effect.
     fn settings(&self) -> PeerSettings {
         PeerSettings::default()

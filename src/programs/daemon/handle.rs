@@ -229,6 +229,10 @@ impl PeerHandle for DaemonHandle {
         self.parts.core.call_with(|token| Input::Data(DataEvent::Unnotified { token })).await
     }
 
+    async fn awaiting_trials(&self) -> Result<ClientResponse, CallError> {
+        self.parts.core.call_with(|token| Input::Data(DataEvent::AwaitingTrials { token })).await
+    }
+
     async fn proxy(&self, peer: &PeerName, request: ProxyRequest) -> Result<ProxyResponse, CallError> {
         self.proxy_within(peer, request, &Flow::new(Class::Result, "default", "a request")).await
     }

@@ -206,6 +206,9 @@ fn every_way_into_a_job_needs_the_right_to_read_every_input() {
     let (scans, code) = (scene.put(&scene.ada, "scans", "vision"), scene.put(&scene.ada, "code", "speech"));
     let (source, bobs_code) = (scene.source("vision"), scene.put(&scene.bob, "other", "speech"));
     let outputs = scene.peer().get(&format!("/v1/jobs/{source}/outputs"));
+    let sweep =
+        scene.submit(json!({ "tenant": "vision", "run": "echo 1 >rows", "outputs": "rows", "array": 1 }));
+    cli(&scene.peer().state, &["wait", &sweep]).ok();
     scene.administer(Method::PUT, "/v1/secrets/KEY?tenant=speech", json!({ "value": "of speech" }));
     let usual = json!({
         "tenant": "speech", "run": "exec sleep 600", "resources": { "cpus": "1m" }, "code": as_key(&code),
@@ -213,7 +216,8 @@ fn every_way_into_a_job_needs_the_right_to_read_every_input() {
     });
 
     for input in INPUTS {
-        let keys = input.keys.replace("SOURCE", &source).replace("\"CODE\"", &as_key(&code).to_string());
+        let keys = input.keys.replace("SOURCE", &source).replace("SWEEP", &sweep);
+        let keys = keys.replace("\"CODE\"", &as_key(&code).to_string());
         let file =
             with(&with(&usual, json!({ "name": input.name })), serde_json::from_str(&keys).expect("JSON"));
         let tree = match input.tenant {

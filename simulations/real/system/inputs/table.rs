@@ -66,7 +66,7 @@ const OTHER_ROUTES: &str = "
     /v1/uploads/{tree}/{action} /v1/images/prefetch /v1/local/images/prefetch /v1/local/prefetch /v1/reservations
     /v1/datasets/{name}/check /v1/datasets/{name}/versions /v1/datasets/{name}/prefetch /v1/datasets/{name}/pin
     /v1/datasets/{name}/unpin /v1/datasets/{name}/trees/{tree}/{action} /v1/services/{name}/keys
-    /v1/whoami/renew /v1/sso/start /v1/sso/token /v1/sso/names /v1/local/notifications/{id}
+    /v1/whoami/renew /v1/sso/start /v1/sso/token /v1/sso/names /v1/local/notifications/{id} /v1/local/inputs
     PATCH /v1/jobs/{id}
     PUT /v1/jobs/{id}/keep /v1/secrets/{name} /v1/apply-locks/{id}
     DELETE /v1/jobs/{id} /v1/jobs/{id}/keep /v1/datasets/{name} /v1/secrets/{name} /v1/services/{name}
@@ -91,7 +91,8 @@ pub const INPUTS: &[Input] = &[
     Input { name: "dataset", keys: r#"{"data": "scans"}"#, tenant: "vision", closed: &[Download] },
     Input { name: "version", keys: r#"{"dataset": "scans@1"}"#, tenant: "vision", closed: &[Download] },
     Input { name: "mount", keys: r#"{"mounts": [{"at": "in", "data": "scans@1", "copy": true}]}"#, tenant: "vision", closed: &[Download] },
-    Input { name: "outputs", keys: r#"{"data": "job:SOURCE"}"#, tenant: "vision", closed: SERVICES },
+    Input { name: "outputs", keys: r#"{"data": "job:SOURCE"}"#, tenant: "vision", closed: &[] },
+    Input { name: "trials", keys: r#"{"data": "job:SWEEP@ok"}"#, tenant: "vision", closed: &[Download] },
     Input { name: "array", keys: r#"{"data": "job:SOURCE", "array": 1}"#, tenant: "vision", closed: SERVICES },
     Input {
         name: "group", tenant: "vision",

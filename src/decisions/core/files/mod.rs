@@ -273,6 +273,7 @@ impl Files {
             DataEvent::Prefetched { .. }
             | DataEvent::Amend { .. }
             | DataEvent::Unnotified { .. }
+            | DataEvent::AwaitingTrials { .. }
             | DataEvent::FolderSizes(_)
             | DataEvent::NodeDisks(_)
             | DataEvent::Racks(_)
@@ -412,7 +413,7 @@ fn is_deleted(result: &OpResult, tree: &TreeId) -> bool {
     }
 }
 
-/// Lists a new job's code in its record, and returns the room that the record must leave for later trees.
+/// Lists a new job's code and inputs in its record, and returns the room that the record must leave for later trees.
 pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, ClientError> {
     if let Some(older) = older_majority(view, record.homes(), &record.spec) {
         return Err(ClientError::NoStorage(format!(
@@ -432,6 +433,7 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
         }
         record.files.add(Role::Code, code, &plan);
     }
+    starling_model::record::job_input::list_chosen(view, record).map_err(ClientError::NoStorage)?;
     let sources = record.spec.data.iter().filter_map(|entry| job_input::source_of(entry)).count();
     Ok(RECORD_ROOM_BYTES
         + sources * job_input::SOURCE_BYTES

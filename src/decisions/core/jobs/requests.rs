@@ -337,7 +337,7 @@ impl Peer {
                     self.event("job.submitted", job, text, spans);
                 }
                 self.with_register(|register| register.move_on(job, &record));
-                if record.files.awaits_code() {
+                if record.files.trees.iter().any(|stored| !stored.durable) {
                     self.with(|_, cx| files::hint_holders(cx, &record, false));
                 }
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }

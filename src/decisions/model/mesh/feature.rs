@@ -153,6 +153,8 @@ features! {
     Forks = "forks", None;
     /// Jobs that queue for their next attempt while they run.
     KeepQueuing = "keep-queuing", None;
+    /// Jobs and services that read a checkpoint or an array's trials, and services that read a job's outputs.
+    Inputs = "inputs", None;
 }
 
 impl Feature {
@@ -317,6 +319,7 @@ impl JobOptions {
             warn_all: _,
             local_rank: _,
             reads_outputs: _,
+            inputs,
             after_options: _,
             resumes,
             reruns,
@@ -350,6 +353,7 @@ impl JobOptions {
                     || reruns.as_ref().is_some_and(|rerun| !rerun.inputs_from.is_empty()),
             ),
             (Feature::KeepQueuing, *keep_queuing),
+            (Feature::Inputs, !inputs.is_empty()),
             (Feature::IdleStop, stop_when_idle.is_some()),
             (Feature::Connect, !connect.is_empty()),
             (Feature::GroupPrograms, !groups.is_empty()),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::array::ArrayChange;
 use super::files::{ResultStatus, new_files};
 use super::{Birth, Refused, fork, stand_in};
+use super::job_input::{awaits_trials, reads_trials};
 use crate::files::holders::Plan;
 use crate::files::{Role, StoredTree};
 use crate::spec::after::{After, On};
@@ -50,6 +51,14 @@ impl JobRecord {
         let unmet = |why: String| DependencyStatus::Unmet(format!("never started: {why}"));
         let ended =
             |how: &str| unmet(format!("it wants job {id} to end as {}, and that {how}", after.on.as_str()));
+        // The trials decide, and not the array, because a resumed job stands for the trial that it continues.
+        if reads_trials(&self.spec, after) {
+            return match (awaits_trials(&self.spec, after), other) {
+                (false, _) => DependencyStatus::Met,
+                (true, Some(_)) => DependencyStatus::Waiting,
+                (true, None) => unmet(format!("the files of job {id} are no longer kept")),
+            };
+        }
         let other = match other {
             None if self.inherits_from(after) => {
                 return unmet(format!("the files of job {id} are no longer kept"));

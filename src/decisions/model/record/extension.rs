@@ -114,6 +114,9 @@ pub enum Amendment {
         /// The ended job's record.
         from: Arc<JobRecord>,
     },
+    /// The job takes its files from an array that has ended.
+    #[doc(hidden)]
+    TakeTrials(Box<super::job_input::TakenInput>),
     /// The job waits for this job of an array, in place of the array at this position in `after`.
     #[doc(hidden)]
     Counterpart(u32, Box<crate::record::Birth>),
@@ -190,6 +193,7 @@ impl JobRecord {
             Amendment::FreeAfter { waited, free } => return self.free_after(*waited, free),
             Amendment::Supersede { waited, free, then } => return self.supersede(*waited, free, then),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
+            Amendment::TakeTrials(taken) => next.take_trials(taken)?,
             Amendment::Counterpart(which, birth) => next.wait_for_counterpart(*which, birth)?,
             Amendment::Clearance(change) => next.change_clearance(change)?,
             Amendment::Queuing(epoch, change) => next.change_queuing(*epoch, change)?,
@@ -240,6 +244,7 @@ impl JobRecord {
             Amendment::FreeAfter { free, .. } => self.reflects(free),
             Amendment::Supersede { free, then, .. } => self.reflects(then.last().unwrap_or(free)),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
+            Amendment::TakeTrials(taken) => self.spec.datasets().contains(&taken.dataset),
             Amendment::Counterpart(which, birth) => {
                 self.spec.after.get(*which as usize).is_some_and(|after| after.birth == **birth)
             }

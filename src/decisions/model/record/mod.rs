@@ -26,7 +26,7 @@ pub mod files;
 pub mod fork;
 pub mod group_address;
 pub mod groups;
-mod job_input;
+pub mod job_input;
 pub mod leases;
 pub mod local_volumes;
 pub mod measured;

@@ -164,6 +164,8 @@ impl JobRecord {
     /// takes only one checkpoint, because the outputs may be newer than that. A rerun takes neither.
     pub(crate) fn take_progress(&mut self, from: &JobRecord) {
         for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
+            // The old record knows best where the copies of an input are by now.
+            self.files.trees.retain(|own| own.role != input.role);
             self.share_tree(input.role, input);
         }
         let options = self.spec.options();

@@ -57,6 +57,10 @@ pub struct JobOptions {
     /// The job's `data` names other jobs' outputs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reads_outputs: bool,
+    /// What the entries of `data` that name a checkpoint or an array stand for, by entry. Peers fill this in.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
+    pub inputs: BTreeMap<String, super::job_input::JobInput>,
     /// The job waits for one with options, whose record an older peer could not read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_options: bool,

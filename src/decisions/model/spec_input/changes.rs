@@ -136,6 +136,7 @@ fn keep_filled_in(old: JobSpec, new: &mut JobSpec) {
     options.reruns = before.reruns;
     options.replaced_jobs = before.replaced_jobs;
     options.after_fork = before.after_fork;
+    options.inputs = before.inputs;
     options.after_options = before.after_options;
     options.after_each = before.after_each;
     options.after_later_start = before.after_later_start;

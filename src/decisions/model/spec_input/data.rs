@@ -10,11 +10,13 @@ use crate::JobSpec;
 use crate::input::{Field, Fields, Mistake, Mistakes, Value, words};
 use crate::spec::after::{AFTER_MAX, On};
 use crate::spec::files::{StageMode, split_entry};
-use crate::spec::job_input::{SOURCES_MAX, source_of};
+use crate::spec::job_input::{SOURCES_MAX, Selection, selection_of, source_of};
 use crate::spec::limits::LIST_MAX;
 
 const ENTRY: &str = "must be a dataset's name, NAME@VERSION with a version from 1, job:ID, a URI such as s3://bucket/set or an \
                      absolute path, of at most 1024 characters, no spaces in a URI";
+const JOB_ENTRY: &str = "must be job:ID for a job's outputs, job:ID@latest or job:ID@1.3 for a checkpoint, or for an array \
+                         job:ID, job:ID@ok, job:ID@min:METRIC or job:ID@max:METRIC";
 const FAMILIAR: &[(&str, &str)] = &[
     ("path", "write uri"),
     ("name", "write uri"),
@@ -46,19 +48,22 @@ pub(super) fn read(field: Field, m: &mut Mistakes) -> DataEntries {
 }
 
 pub(super) fn entry(field: Field, m: &mut Mistakes) -> Option<String> {
-    field.read(m, ENTRY, |t| {
-        let is_job = source_of(t).and_then(super::array::id).is_some();
+    let names_job = matches!(&field.node.value, Value::Text(text) if source_of(text).is_some());
+    field.read(m, if names_job { JOB_ENTRY } else { ENTRY }, |t| {
+        let is_job = selection_of(t).is_some();
         (is_job || words::uri(t) || words::absolute(t) || split_entry(t).is_some()).then(|| t.to_owned())
     })
 }
 
-/// Makes the job wait for those whose outputs it reads, and says whether there are any.
+/// Makes the job wait for those whose outputs it reads, and says whether it reads any job's files. The accepting peer adds
+/// the arrays from which it selects.
 pub(super) fn await_sources(entries: &[String], after: &mut Vec<(String, On)>, m: &mut Mistakes) -> bool {
     let sources: Vec<_> =
-        entries.iter().filter_map(|entry| Some((source_of(entry)?.to_owned(), On::Ok))).collect();
-    for source in &sources {
-        if !after.contains(source) {
-            after.push(source.clone());
+        entries.iter().filter_map(|entry| source_of(entry).zip(selection_of(entry))).collect();
+    for (source, selection) in &sources {
+        let awaited = ((*source).to_owned(), On::Ok);
+        if *selection == Selection::Outputs && !after.contains(&awaited) {
+            after.push(awaited);
         }
     }
     if sources.len() > SOURCES_MAX || after.len() > AFTER_MAX {
@@ -93,14 +98,15 @@ fn stage(field: Field, entry: Option<&str>, data: &mut DataEntries, m: &mut Mist
     let modes = [StageMode::Wait, StageMode::Stream, StageMode::Follow, StageMode::Split]
         .map(|mode| (mode.as_str(), mode));
     let (Some(mode), Some(entry)) = (field.word(m, &modes), entry) else { return };
-    let want = match split_entry(entry) {
-        None => {
+    let want = match (split_entry(entry), source_of(entry), mode) {
+        (None, None, _) => {
             "applies only to a stored dataset: store this one with `starling data put`, and write its name"
         }
-        Some((_, Some(_))) if mode == StageMode::Follow => {
-            "cannot follow a fixed version: leave out @VERSION"
+        (Some((_, Some(_))), _, StageMode::Follow) => "cannot follow a fixed version: leave out @VERSION",
+        (_, Some(_), StageMode::Follow) => {
+            "cannot follow a job, whose files are chosen once: write wait or stream"
         }
-        Some(_) => {
+        _ => {
             let earlier = data.stage.insert(entry.to_owned(), mode);
             if earlier.is_none_or(|earlier| earlier == mode) {
                 return;

@@ -208,8 +208,9 @@ pub struct RunArgs {
     #[arg(long, value_name = "URL")]
     pub checkpoint_to: Option<S3Address>,
     /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage.
-    /// job:ID waits for that job and reads its outputs. The job finds the folders in $STARLING_DATA, one on each line;
-    /// --mount gives a fixed path (repeatable)
+    /// job:ID waits for that job or array and reads its outputs, job:ID@latest reads a checkpoint, and job:ID@min:loss
+    /// the best job of an array. The job finds the folders in $STARLING_DATA, one on each line; --mount gives a fixed
+    /// path (repeatable)
     #[arg(long, value_name = "NAME[@VERSION][:STAGE]")]
     pub data: Vec<String>,
     /// Time limit for each attempt, such as 2h

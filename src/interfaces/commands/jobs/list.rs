@@ -340,6 +340,8 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
         );
     }
     rows.extend(job.files.iter().flat_map(file_rows));
+    let inputs = job.options.iter().flat_map(|options| &options.inputs);
+    rows.extend(inputs.map(|(entry, input)| ("input", plain(&format!("{entry} is {input}")))));
     rows.extend(unsaid_problem(job).map(|why| ("incomplete", why)));
     rows.extend(unsaid_remarks(job).map(|remark| ("warning", remark)));
     rows.extend(lost_outputs_remedy(job).or_else(|| resume_hint::hint(job)).map(|hint| ("next", hint)));

@@ -1,7 +1,7 @@
 //! Turns the flags of `starling run` into a job document.
 
 use serde_json::{Map, Value, json};
-use starling_model::spec::job_input::source_of;
+use starling_model::spec::job_input::{selection_of, source_of};
 
 use crate::args::{RunArgs, RunFlags};
 
@@ -84,8 +84,14 @@ pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
 /// One value of `--data`. A name has no colon, so `NAME:STAGE` cannot be mistaken for a URI or a path.
 fn data_entry(text: &str) -> Value {
     // `job:stream` is a stored dataset with the name `job`.
-    let is_job = source_of(text)
-        .is_some_and(|id| !id.contains(':') && !["wait", "stream", "follow", "split"].contains(&id));
+    let is_stage = |word: &str| ["wait", "stream", "follow", "split"].contains(&word);
+    let is_job = source_of(text).is_some_and(|id| !is_stage(id));
+    if is_job && let Some((uri, stage)) = text.rsplit_once(':').filter(|(_, stage)| is_stage(stage)) {
+        // A metric may have the name of a stage.
+        if selection_of(text).is_none() {
+            return json!({ "uri": uri, "stage": stage });
+        }
+    }
     match text.rsplit_once(':') {
         Some((uri, stage)) if !is_job && !uri.contains('/') && !stage.contains('/') => {
             json!({ "uri": uri, "stage": stage })

@@ -5,6 +5,7 @@
 //! Work that may outlast a request runs as one of the peer's `tasks`, which clients poll.
 
 pub mod as_code;
+pub mod compose;
 pub mod copies;
 mod in_place;
 pub mod inside;
@@ -14,13 +15,14 @@ pub mod remove;
 pub mod submit;
 mod tasks;
 
-use starling_base::TreeId;
+use starling_base::{JobId, TreeId};
 use starling_client::documents::{PutDocument, PutRequest};
 use starling_data::{ErrorKind, Limits};
 use starling_model::datasets::{BYTES_MAX, Dataset, FILES_MAX};
 use starling_model::input::words;
 use starling_model::object::Object;
-use starling_model::spec::files::DatasetUse;
+use starling_model::spec::files::{DatasetUse, Tree};
+use starling_model::spec::job_input::{Chosen, Selection};
 
 use self::tasks::Tasks;
 use crate::error::error;
@@ -34,6 +36,7 @@ pub const LIMITS: Limits = Limits { bytes: BYTES_MAX, files: FILES_MAX };
 pub struct Work {
     puts: Tasks<(String, PutRequest), PutDocument>,
     prefetches: Tasks<TreeId, ()>,
+    builds: Tasks<(JobId, Selection), Option<(Tree, Chosen)>>,
     /// The restrictions that submits are checked against.
     pub restrictions: as_code::Restrictions,
     /// The content that members have proved to possess by uploading it, as code or as data.

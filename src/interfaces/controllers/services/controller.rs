@@ -12,6 +12,7 @@ use starling_client::documents::{
 };
 use starling_model::JobSpec;
 use starling_model::object::{Draft, Edit, Kind, Object};
+use starling_model::spec::files::split_entry;
 use starling_os::task;
 use starling_protocol::api::Event;
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -183,7 +184,8 @@ async fn prefetch(cx: Arc<dyn Context>, cluster: PeerName, job: JobSpec) {
     if let Some(image) = job.pinned_image() {
         cx.pull_image(&cluster, &image).await;
     }
-    for dataset in job.datasets() {
+    // The files of jobs are no datasets by name. A replica fetches them while it queues.
+    for dataset in job.datasets().iter().filter(|dataset| split_entry(&dataset.entry).is_some()) {
         while let Err(cause) = cx.prefetch(&cluster, &dataset.name, dataset.version).await {
             tracing::debug!("{cluster} cannot prefetch dataset {}: {cause}", dataset.name);
             tokio::time::sleep(PREFETCH_AGAIN).await;

@@ -42,6 +42,7 @@ use starling_model::record::dependency::EACH;
 use starling_model::record::files::SmallLogs;
 use starling_model::record::stand_in::has_stand_ins;
 use starling_model::report::gpu_memory;
+use starling_model::spec::job_input;
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptView, ClientError, Look};
 use starling_protocol::prefetch::Needs;
@@ -54,8 +55,9 @@ use super::record::{grace, last_known, listing, resolve, stand_ins};
 use super::request::input::{self, BoundedBody, NoBody, PathSegment, Q};
 use super::request::limits::{Caller, MoreTime, caller_name};
 use super::spec::input_rights::{self, Origin};
+use super::spec::job_inputs::{self, Effort};
 use super::spec::lookups::SubmitLookups;
-use super::spec::{copy_cost, job_inputs, local_volumes, repaired_arrays};
+use super::spec::{copy_cost, local_volumes, repaired_arrays};
 use super::streams::connect;
 use super::users::entitled;
 use super::{Api, ApiError, ApiResult, images};
@@ -82,6 +84,7 @@ pub async fn submit(
     let received = wall_now();
     let lookups = SubmitLookups::default();
     let origin = if query.dry_run { Origin::DryRun } else { Origin::File };
+    job_inputs::allow_time(more_time.as_deref(), &body.0);
     let (mut spec, key) = read_submission(&api, &headers, &body.0, &lookups, origin).await?;
     if query.dry_run {
         images::pin_for_dry_run(&api, &mut spec).await;
@@ -111,7 +114,8 @@ pub(super) async fn read_submission(
     grace::fill_in(api, &mut spec);
     admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
     require_sweeps(api, &spec)?;
-    Box::pin(job_inputs::resolve(api, lookups, &mut spec)).await?;
+    let effort = if matches!(origin, Origin::DryRun) { Effort::Choose } else { Effort::Build };
+    Box::pin(job_inputs::resolve(api, lookups, &mut spec, effort, submission.key.is_some())).await?;
     for (text, on) in submission.after {
         // The other job must exist already, so dependencies cannot form a cycle.
         let each = text.strip_prefix(EACH);
@@ -125,6 +129,9 @@ pub(super) async fn read_submission(
             job_inputs::wait_for(api, &mut spec, &parent, on);
             Box::pin(repaired_arrays::wait_for_stand_ins(api, &mut spec, &parent, on)).await?;
         }
+    }
+    if !spec.data.is_empty() {
+        Box::pin(job_inputs::await_arrays(api, lookups, &mut spec)).await?;
     }
     lookups.resolve(api, &mut spec, origin).await?;
     if !spec.requirements.volumes.is_empty() {
@@ -204,7 +211,18 @@ pub(super) async fn check_and_create(
     for birth in spec.after.iter().map(|after| &after.birth).chain(&arrays) {
         warnings.extend(lookups.by_name.lock().await.get(&birth.id()).cloned().flatten());
     }
-    Ok(SubmitDocument { warnings, ..create(api, headers, spec, key, received).await? })
+    let unresolved = job_input::unresolved(&spec).cloned();
+    let has_inputs = unresolved.is_some() || !spec.options().inputs.is_empty();
+    let created = match (create(api, headers, spec, key, received).await, unresolved) {
+        (Err(refusal @ ApiError::Core(ClientError::NoStorage(_))), Some(entry)) => {
+            return Err(lookups.unresolved.lock().await.get(&entry).cloned().unwrap_or(refusal));
+        }
+        (created, _) => created?,
+    };
+    if has_inputs {
+        warnings.extend(Box::pin(job_inputs::await_copies(api, created.id)).await);
+    }
+    Ok(SubmitDocument { warnings, ..created })
 }
 
 /// How long a job that seems to fit nowhere waits for a second try. Gossip may not have brought the news of a node that

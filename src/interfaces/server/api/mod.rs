@@ -56,6 +56,7 @@ pub use request::limits::{Address, Caller};
 pub use routes::enforcement::Routes;
 pub use routes::proxy::{serve_proxy, serve_proxy_from, serve_stream_from};
 pub use routes::{router, router_with};
+pub use spec::awaited_trials;
 use starling_base::PeerName;
 use starling_controllers::services::Board;
 use starling_peering::PeerHandle;

@@ -47,6 +47,7 @@ use super::quotas::{tenant_files, tenants, usage};
 use super::record::resolve;
 use super::request::permission::Permission;
 use super::services::{self, files as service_files, keys as service_keys};
+use super::spec::input_trees;
 use super::users::{self, sso};
 use super::{Api, Watched, apply_lock, datasets, images, logs, nodes, reservations, secrets, streams};
 
@@ -247,6 +248,8 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 of::<ArrivalDocument>).for_peers(),
     route!("POST" "/v1/local/prefetch" Use "Start copying a version of a dataset into this cluster's cache" &[], JSON, post(datasets::local_prefetch),
         takes of::<datasets::LocalPrefetch>, gives 200 of::<ArrivalDocument>; fails 404).audited("dataset.prefetch").for_peers(),
+    route!("POST" "/v1/local/inputs" View "Build at this cluster the tree that a job reads from a checkpoint or an array" &[], JSON, post(input_trees::local),
+        takes of::<input_trees::LocalInput>, gives 200 object; fails 404 409).unaudited().for_peers(),
     route!("GET" "/v1/secrets" Use "List the secrets of the caller's tenants, without their values" SECRETS, JSON, get(secrets::list),
         gives 200 of::<SecretList>).audited("secret.list"),
     route!("PUT" "/v1/secrets/{name}" Use "Store a secret, or replace its value" SECRET, JSON, put(secrets::set),

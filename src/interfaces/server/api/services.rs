@@ -1,23 +1,23 @@
 //! The API handlers that apply, show, restart, roll back and delete inference services.
 
 pub(crate) mod files;
+mod inputs;
 pub(crate) mod keys;
 pub mod trial;
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use starling_base::{PeerName, Span};
 use starling_client::documents::*;
 use starling_controllers::objects;
 use starling_controllers::services::{hosting, plans};
 use starling_model::JobSpec;
-use starling_model::files::Role;
+use starling_model::files::{Role, StoredTree};
 use starling_model::mesh::feature::Feature;
 use starling_model::object::{Draft, Edit, Kind, Object, TreeEdit};
-use starling_model::spec::files::Restriction;
 use starling_model::spec_input::SpecErrors;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_serving::file::{GRACE_DEFAULT, hint_for_service};
@@ -28,7 +28,9 @@ use super::error::explained;
 use super::files::upload;
 use super::request::audit;
 use super::request::input::{BoundedBody, NoBody, PathSegment};
+use super::request::limits::MoreTime;
 use super::spec::input_rights::{self, Origin};
+use super::spec::job_inputs::{self, Effort};
 use super::spec::lookups::SubmitLookups;
 use super::{Api, ApiError, ApiResult, jobs};
 use crate::services::{describe, details, redacted};
@@ -111,7 +113,12 @@ pub async fn plan(State(api): State<Api>, name: PathSegment) -> ApiResult<Json<S
 }
 
 /// `POST /v1/services`
-pub async fn apply(State(api): State<Api>, body: BoundedBody) -> ApiResult<Json<ServiceApplied>> {
+pub async fn apply(
+    State(api): State<Api>,
+    more_time: Option<Extension<MoreTime>>,
+    body: BoundedBody,
+) -> ApiResult<Json<ServiceApplied>> {
+    job_inputs::allow_time(more_time.as_deref(), &body.0);
     let (ServiceFile { job, settings, .. }, mut warnings) =
         Box::pin(read(&api, &body.0)).await.map_err(about_a_service)?;
     let source = upload::source_of_code(&api, &job).await?;
@@ -122,7 +129,7 @@ pub async fn apply(State(api): State<Api>, body: BoundedBody) -> ApiResult<Json<
         let Some(object) = current else {
             change = ServiceChange::Created;
             let service = Service::new(job.clone(), settings.clone(), now).map_err(refused)?;
-            return Ok(Edit::Put(draft(None, service, source.as_ref())));
+            return Ok(Edit::Put(draft(&api, None, service, source.as_ref())?));
         };
         let mut service = own(&api, object)?.clone();
         change = match service.apply(job.clone(), settings.clone(), now).map_err(refused)? {
@@ -132,13 +139,15 @@ pub async fn apply(State(api): State<Api>, body: BoundedBody) -> ApiResult<Json<
         };
         Ok(match change {
             ServiceChange::Unchanged => Edit::Keep,
-            _ => Edit::Put(draft(current, service, source.as_ref())),
+            _ => Edit::Put(draft(&api, current, service, source.as_ref())?),
         })
     };
     let object =
         objects::update::<_, ApiError>(&*api.handle, &name, edit).await?.ok_or_else(|| no_service(&name))?;
-    if source.is_some() && !await_code(&api, &name, object.body.current().number).await {
-        warnings.push("the service's code is still being copied, and is lost if its first cluster is".into());
+    if !object.files.trees.is_empty() && !await_copies(&api, &name, object.body.current().number).await {
+        warnings.push(
+            "the service's files are still being copied, and are lost if their first cluster is".into(),
+        );
     }
     if matches!(change, ServiceChange::Unchanged | ServiceChange::Reconfigured) {
         warnings.extend(super::secrets::newer_than(&api, &object.body).await);
@@ -157,8 +166,15 @@ pub async fn apply(State(api): State<Api>, body: BoundedBody) -> ApiResult<Json<
 /// Reads a service file, and checks and resolves its job as a submit would. Also returns warnings.
 async fn read(api: &Api, body: &[u8]) -> ApiResult<(ServiceFile, Vec<String>)> {
     let mut file = admit(api, body, None).await?;
-    SubmitLookups::default().resolve(api, &mut file.job, Origin::File).await?;
-    let warnings = jobs::check_code_and_image(api, &mut file.job).await?;
+    let lookups = SubmitLookups::default();
+    let mut warnings = Vec::new();
+    if file.job.options().reads_outputs {
+        let found = objects::get::<Service>(&*api.handle, &file.job.name).await?;
+        let service = found.as_ref().map(|object| own(api, object)).transpose()?;
+        warnings = Box::pin(inputs::resolve(api, &lookups, &mut file.job, service, Effort::Build)).await?;
+    }
+    lookups.resolve(api, &mut file.job, Origin::File).await?;
+    warnings.extend(jobs::check_code_and_image(api, &mut file.job).await?);
     require_a_cluster(api, &file.job, false).await?;
     Ok((file, warnings))
 }
@@ -190,7 +206,11 @@ pub(super) async fn admit(api: &Api, body: &[u8], new_quota: Option<NewQuota>) -
 
 /// Any member may have to control a service or to check its keys, so all must understand it.
 pub(super) fn require_upgraded(api: &Api, what: &str) -> ApiResult<()> {
-    match api.handle.view().members.values().find(|member| member.supports(Feature::Services2).is_no()) {
+    require_feature(api, Feature::Services2, what)
+}
+
+fn require_feature(api: &Api, feature: Feature, what: &str) -> ApiResult<()> {
+    match api.handle.view().members.values().find(|member| member.supports(feature).is_no()) {
         Some(old) => {
             let message = format!("{what} need a newer version of Starling than {} runs", old.peer);
             Err(explained(StatusCode::CONFLICT, "refused", message, "upgrade every peer first"))
@@ -232,9 +252,14 @@ async fn why_nowhere(api: &Api, job: &JobSpec, ignore_quota: bool) -> ApiResult<
     Ok(Some(message))
 }
 
-/// The object's next value, which keeps the code of exactly the revisions that the service lists.
-fn draft(current: Option<&Object<Service>>, service: Service, source: Option<&PeerName>) -> Draft<Service> {
-    let kept = |version: u64| service.revisions.iter().any(|revision| u64::from(revision.number) == version);
+/// The object's next value, which keeps the code and the inputs of exactly the revisions that the service lists.
+fn draft(
+    api: &Api,
+    current: Option<&Object<Service>>,
+    service: Service,
+    source: Option<&PeerName>,
+) -> ApiResult<Draft<Service>> {
+    let kept = |version: u64| service.revision(inputs::revision_of(version)).is_some();
     let listed = current.iter().flat_map(|object| &object.files.trees);
     let mut trees: Vec<TreeEdit> = listed
         .filter_map(|stored| match stored.role {
@@ -255,17 +280,22 @@ fn draft(current: Option<&Object<Service>>, service: Service, source: Option<&Pe
             in_place: false,
         });
     }
+    trees.extend(inputs::additions(&api.handle.view(), current, &service)?);
     let tenant = job.tenant.clone();
-    let restriction = Restriction::of(&job.upload_placement());
-    Draft { tenant, restriction, body: service, trees }
+    let restriction = inputs::restriction(&service)?;
+    Ok(Draft { tenant, restriction, body: service, trees })
 }
 
-/// Waits for a while until a revision's code is durable, and says whether it is.
-async fn await_code(api: &Api, name: &str, revision: u32) -> bool {
+/// Waits for a while until a revision's code and inputs are durable, and says whether they are.
+async fn await_copies(api: &Api, name: &str, revision: u32) -> bool {
+    let is_missing = |stored: &StoredTree| {
+        !stored.durable
+            && matches!(stored.role, Role::Version { version } if inputs::revision_of(version) == revision)
+    };
     let deadline = Instant::now() + COPIES_WITHIN;
     while Instant::now() < deadline {
         if let Ok(Some(object)) = objects::get::<Service>(&*api.handle, name).await
-            && object.tree(revision.into()).is_none_or(|stored| stored.durable)
+            && !object.files.trees.iter().any(is_missing)
         {
             return true;
         }
@@ -343,12 +373,12 @@ pub async fn restart(
         require_current(&service, &job)?;
         let source = job.code().map(|_| holder_of_code(&api, object)).transpose()?;
         service.restart(job.submitted_by.clone(), wall_now()).map_err(refused)?;
-        Ok(Edit::Put(draft(current, service, source.as_ref())))
+        Ok(Edit::Put(draft(&api, current, service, source.as_ref())?))
     };
     let object = objects::update::<_, ApiError>(&*api.handle, &name.0, edit)
         .await?
         .ok_or_else(|| no_service(&name.0))?;
-    await_code(&api, &name.0, object.body.current().number).await;
+    await_copies(&api, &name.0, object.body.current().number).await;
     Ok(Json(describe(&api, &object).await))
 }
 

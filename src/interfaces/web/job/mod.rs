@@ -333,6 +333,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }
             }
+            @for (entry, input) in record.spec.options().inputs { dt { "Input" } dd { (entry) " is " (input.to_string()) } }
             @for export in job.files.iter().flat_map(|files| files.notable_exports()) { dt { "Export" } dd { (export.words()) } }
             @if let Some(checkpoints) = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()) {
                 dt { "Checkpoint" }

@@ -7,7 +7,7 @@ use starling_model::config::AlertsConfig;
 use starling_os::supervisor::essential;
 use starling_os::task::SpawnBoxed;
 use starling_peering::eventlog::EventLog;
-use starling_server::api::Watched;
+use starling_server::api::{Watched, awaited_trials};
 use starling_server::incidents::{self, Setup};
 use starling_server::{measure, memory};
 use tokio_util::sync::CancellationToken;
@@ -77,6 +77,9 @@ impl Observability {
         let telling = incidents::submitters::run(node.clone(), watched.clone(), for_jobs);
         self.tracker
             .spawn_boxed(essential("messages about jobs", stop.clone().run_until_cancelled_owned(telling)));
+        let handing = awaited_trials::run(node.clone(), watched.clone());
+        self.tracker
+            .spawn_boxed(essential("inputs from arrays", stop.clone().run_until_cancelled_owned(handing)));
         let setup = Setup { rules, folder: Some(self.state.clone()) };
         self.tracker.spawn_boxed(essential(
             "incidents",

@@ -144,7 +144,7 @@ impl Store {
         self.assemble(Arc::new(blocking(move || overlaid(&layers)).await?), &sources).await
     }
 
-    async fn assemble(&self, manifest: Arc<Manifest>, sources: &[Hold]) -> Result<Hold> {
+    pub(super) async fn assemble(&self, manifest: Arc<Manifest>, sources: &[Hold]) -> Result<Hold> {
         let receiver = self.receiver(manifest.id(), Limits::NONE).await?;
         receiver.seed(manifest, sources).await?;
         match receiver.advance(Vec::new()).await? {

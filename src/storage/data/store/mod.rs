@@ -21,6 +21,7 @@ mod adopt;
 mod arriving;
 mod capture;
 mod collect;
+mod compose;
 mod encrypt;
 mod hold;
 mod in_place;

@@ -5,7 +5,7 @@
 //! says so. A job's dependencies are read through their registers periodically, and at once when this peer holds one of
 //! them and sees it end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_base::{Instant, JobId, Span};
@@ -13,6 +13,7 @@ use starling_model::record::array::{ArrayChange, End};
 use starling_model::record::dependency::{Counterpart, DependencyStatus};
 use starling_model::record::extension::Amendment;
 use starling_model::record::files::ResultStatus;
+use starling_model::record::job_input::awaits_trials;
 use starling_model::record::local_volumes::{self, VolumeAffinity};
 use starling_model::record::{CancelIntent, Change, fork, trace};
 use starling_model::spec::after::On;
@@ -61,6 +62,8 @@ pub(crate) struct Arrays {
     after: BTreeMap<JobId, (Instant, Span)>,
     /// The dependencies that have ended and are still waited for, and what their results lack.
     unsettled: BTreeMap<JobId, Option<String>>,
+    /// The jobs that wait for the files of an array that has ended, and have not been listed since that was last read.
+    awaiting_trials: BTreeSet<JobId>,
 }
 
 impl Arrays {
@@ -133,6 +136,10 @@ impl Coordinator {
         };
         if other.as_ref().is_some_and(|other| other.group_of.is_none() && other.birth != after.birth) {
             // Since this read began, the job has come to wait for one job of that array, or for a stand-in.
+            return;
+        }
+        if other.as_ref().is_some_and(|array| array.state.is_final()) && awaits_trials(&record.spec, after) {
+            self.arrays.awaiting_trials.insert(job);
             return;
         }
         let mut status = match other.as_ref().and_then(|array| record.counterpart(after, array)) {
@@ -401,6 +408,7 @@ impl Coordinator {
     pub fn drop_array(&mut self, job: &JobId) {
         self.arrays.open.remove(job);
         self.arrays.after.remove(job);
+        self.arrays.awaiting_trials.remove(job);
     }
 
     /// Wakes the array of an element that has ended according to this disk.
@@ -425,3 +433,4 @@ fn propose_on_element(cx: &mut Context, job: JobId, record: &JobRecord, rank: u3
 
 #[cfg(test)]
 mod tests;
+mod trials;

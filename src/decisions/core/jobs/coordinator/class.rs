@@ -9,7 +9,7 @@ use starling_scheduler::placement::{Deferral, START_MARGIN};
 
 use super::similar::LineChoice;
 pub(super) use crate::register::acceptor::likeness::is_plain;
-use crate::register::acceptor::likeness::{Likeness, Size, hash, request, seeks_counterpart};
+use crate::register::acceptor::likeness::{Likeness, Size, hash, request, waits_alone};
 
 /// What the jobs of one line have in common.
 #[derive(Serialize)]
@@ -51,7 +51,7 @@ pub(super) fn line_of(
     deferral: Option<&Deferral>,
     now: WallTime,
 ) -> Option<LineChoice> {
-    if !is_plain(record) || seeks_counterpart(record) {
+    if !is_plain(record) || waits_alone(record) {
         return None;
     }
     let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();

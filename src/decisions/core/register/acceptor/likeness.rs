@@ -8,6 +8,7 @@ use serde::Serialize;
 use starling_base::{Bytes, Epoch, WallTime};
 use starling_model::files::Role;
 use starling_model::mesh::feature::Feature;
+use starling_model::record::job_input::reads_trials;
 use starling_model::report::partition_limits::placement_script;
 use starling_model::report::{architecture, racks};
 use starling_model::spec::{JobSpec, Resources, Run};
@@ -44,7 +45,7 @@ impl Likeness {
         if is_special || record.sealed.is_some() || !is_plain(record) {
             return None;
         }
-        if record.start_time().is_some() || seeks_counterpart(record) || record.clearance().is_some() {
+        if record.start_time().is_some() || waits_alone(record) || record.clearance().is_some() {
             return None;
         }
         let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();
@@ -78,10 +79,12 @@ pub(crate) fn is_plain(record: &JobRecord) -> bool {
         && !record.files.awaits_code()
 }
 
-/// Whether a job waits for its own job of an array that its `after` still names as a whole. Its siblings name the same
-/// array, but wait for other jobs.
-pub(crate) fn seeks_counterpart(record: &JobRecord) -> bool {
-    record.waits_for().any(|(_, after)| record.seeks_counterpart_in(after))
+/// Whether a job's `after` names an array, but other jobs that name it may be ready sooner or later. This one waits for
+/// its own job of that array, or for the files of its trials.
+pub(crate) fn waits_alone(record: &JobRecord) -> bool {
+    record
+        .waits_for()
+        .any(|(_, after)| record.seeks_counterpart_in(after) || reads_trials(&record.spec, after))
 }
 
 /// The parts of a spec that decide where and when it starts, apart from its [`Size`].

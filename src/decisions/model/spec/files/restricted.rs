@@ -51,7 +51,8 @@ impl JobSpec {
         origin::forget_folder(&mut spec);
         reserved::IMAGE_ARCHITECTURES.remove(&mut spec.env);
         let mut options = spec.options();
-        if !options.groups.is_empty() {
+        if !options.groups.is_empty() || !options.inputs.is_empty() {
+            options.inputs.clear();
             for own in options.groups.values_mut() {
                 own.image_digest = None;
                 own.architectures = None;

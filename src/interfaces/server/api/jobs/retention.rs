@@ -9,6 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use starling_base::{CompactCollect, JobId};
 use starling_client::documents::{JobDetails, JobDocument, JobRemoval};
+use starling_model::files::{Role, StoredTree};
 use starling_model::mesh::feature::Feature;
 use starling_model::record::retention::Retention;
 use starling_model::{JobRecord, JobState};
@@ -209,10 +210,8 @@ async fn depends_on(api: &Api, job: &JobDocument, others: &BTreeSet<JobId>) -> A
     if !record.spec.after.iter().any(|after| others.contains(&after.birth.id())) {
         return Ok(false);
     }
-    let lacks_copies = record
-        .files
-        .trees
-        .iter()
-        .any(|stored| stored.durable && stored.holders().count() < usize::from(stored.wanted));
+    let is_taken_over = |stored: &&StoredTree| stored.durable || matches!(stored.role, Role::Version { .. });
+    let mut taken_over = record.files.trees.iter().filter(is_taken_over);
+    let lacks_copies = taken_over.any(|stored| stored.holders().count() < usize::from(stored.wanted));
     Ok(lacks_copies || record.waits_for().any(|(_, after)| others.contains(&after.birth.id())))
 }

@@ -40,7 +40,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/nodes /v1/local/nodes /v1/jobs/{id}/samples /v1/local/jobs/{id}/samples
          /v1/usage /v1/local/usage /v1/storage /v1/local/storage /v1/users/{name}/tokens
          DELETE /v1/users/{name}/tokens /v1/users/{name}/tokens/{id}
-         POST /v1/whoami/renew /v1/local/notifications/{id} /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
+         POST /v1/local/inputs /v1/whoami/renew /v1/local/notifications/{id} /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),
     (
         Least::Member,

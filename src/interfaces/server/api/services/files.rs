@@ -10,10 +10,11 @@ use starling_model::spec::files::split_entry;
 use starling_model::spec_input::Preview;
 use starling_serving::{Applied, Service, ServiceFile, Settings, file};
 
-use super::{refused, visible};
+use super::{inputs, refused, visible};
 use crate::api::files::upload;
 use crate::api::request::input::{BoundedBody, PathSegment};
 use crate::api::spec::input_rights::Origin;
+use crate::api::spec::job_inputs::Effort;
 use crate::api::spec::lookups::SubmitLookups;
 use crate::api::{Api, ApiError, ApiResult, images, services};
 
@@ -68,7 +69,12 @@ async fn compare(api: &Api, name: &str, body: ServiceCheckBody) -> ApiResult<Ser
     let current = service.map(document).transpose()?;
     let proposed = written(&job, &settings)?.0;
     let revision = service.filter(|service| !service.deleting).map(Service::current);
-    if revision.is_some_and(|now| now.job.as_submitted() == job.as_submitted() && now.settings == settings) {
+    let lookups = SubmitLookups::default();
+    Box::pin(inputs::resolve(api, &lookups, &mut job, service, Effort::Choose)).await?;
+    let is_same = |now: &JobSpec| {
+        now.as_submitted() == job.as_submitted() && now.options().inputs == job.options().inputs
+    };
+    if revision.is_some_and(|now| is_same(&now.job) && now.settings == settings) {
         return Ok(ServiceComparison { change: ServiceChange::Unchanged, current, proposed });
     }
 
@@ -76,7 +82,7 @@ async fn compare(api: &Api, name: &str, body: ServiceCheckBody) -> ApiResult<Ser
     let is_new = |name: &str| body.new_datasets.iter().any(|new| new == name);
     job.data.retain(|entry| !split_entry(entry).is_some_and(|(name, _)| is_new(name)));
     let origin = if body.new_code { Origin::DryRun } else { Origin::File };
-    SubmitLookups::default().resolve(api, &mut job, origin).await?;
+    lookups.resolve(api, &mut job, origin).await?;
     if !body.new_code {
         upload::check_code(api, &job).await?;
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use starling_base::JobId;
 use starling_model::spec::files::{DatasetUse, FilesSpec, Tree};
-use starling_model::spec::job_input::source_of;
+use starling_model::spec::job_input::{JobInput, source_of};
 use starling_model::spec::options::JobOptions;
 use starling_model::spec::requirements::Requirements;
 use starling_model::{JobRecord, JobSpec};
@@ -42,6 +42,8 @@ enum GuardedInput<'a> {
     Secrets,
     Dataset(&'a DatasetUse),
     Outputs(&'a str),
+    /// Files of a job that were chosen, or will be, for an entry such as `job:train@latest`.
+    Chosen(JobInput),
 }
 
 /// The guarded inputs of a spec. Every field of the spec is named, so that a new field does not compile until somebody
@@ -67,7 +69,11 @@ fn inputs_of(spec: &JobSpec) -> Vec<GuardedInput<'_>> {
         shm_size: _, min_driver: _, min_cuda: _, replica: _, entry_point: _, gpu_share: _, start_by: _, checkpoint_auto: _,
     } = requirements;
     let mut inputs = Vec::from_iter((!secrets.is_empty()).then_some(GuardedInput::Secrets));
-    inputs.extend(data.iter().filter_map(|entry| source_of(entry)).map(GuardedInput::Outputs));
+    let chosen = spec.options().inputs;
+    // An entry that selects files reads nothing until it is among the chosen ones.
+    let outputs = data.iter().filter(|entry| !entry.contains('@') && !chosen.contains_key(*entry));
+    inputs.extend(outputs.filter_map(|entry| source_of(entry)).map(GuardedInput::Outputs));
+    inputs.extend(chosen.into_values().map(GuardedInput::Chosen));
     if let Some(FilesSpec { code, datasets, checkpoints: _, outputs: _, outputs_to: _, stage: _, restricted: _ }) = files {
         inputs.extend(datasets.iter().filter(|used| source_of(&used.entry).is_none()).map(GuardedInput::Dataset));
         inputs.extend(code.as_ref().map(GuardedInput::Code));
@@ -100,6 +106,9 @@ pub(crate) async fn require(
             GuardedInput::Secrets => api.require_control(&spec.tenant)?,
             GuardedInput::Dataset(used) => shared.push((format!("dataset {}", used.label()), input)),
             GuardedInput::Outputs(job) => shared.push((format!("the outputs of job {job:.8}"), input)),
+            GuardedInput::Chosen(ref chosen) => {
+                shared.push((format!("the files of job {}", chosen.job.short()), input));
+            }
         }
     }
     if shared.is_empty() || api.principal().sees_all() || api.shares_all_tenants() {
@@ -170,6 +179,7 @@ async fn owner(
     match input {
         GuardedInput::Code(_) | GuardedInput::Secrets => Ok(Some(spec.tenant.clone())),
         GuardedInput::Dataset(used) => Ok(lookups.datasets.tenant_of(api, used).await?),
+        GuardedInput::Chosen(chosen) => Ok(Some(chosen.tenant.clone())),
         GuardedInput::Outputs(job) => match job.parse() {
             Ok(source) => tenant_of_source(api, spec, record, source).await,
             Err(_) => Ok(None),

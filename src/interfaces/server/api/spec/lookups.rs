@@ -7,10 +7,10 @@ use starling_base::JobId;
 use starling_model::{JobRecord, JobSpec};
 use tokio::sync::{Mutex, OnceCell};
 
+use super::checkpoint_interval;
 use super::input_rights::{self, Origin};
-use super::{checkpoint_interval, job_inputs};
 use crate::api::record::{job_names, resolve};
-use crate::api::{Api, ApiResult, secrets};
+use crate::api::{Api, ApiError, ApiResult, secrets};
 
 /// The record of a job that another one waits for.
 type ParentLookup = ApiResult<Arc<JobRecord>>;
@@ -24,6 +24,8 @@ pub(crate) struct SubmitLookups {
     pub(crate) datasets: starling_controllers::datasets::submit::Lookups,
     /// The jobs to which a name has led, with a warning for each that is a colleague's.
     pub(crate) by_name: Mutex<BTreeMap<JobId, Option<String>>>,
+    /// Why each of these entries of `data` names no checkpoint any more. Only a repeated submit gets past that.
+    pub(crate) unresolved: Mutex<BTreeMap<String, ApiError>>,
     secrets: secrets::SecretChecks,
     intervals: checkpoint_interval::IntervalLookups,
 }
@@ -32,7 +34,6 @@ impl SubmitLookups {
     /// Looks up a job's datasets and its checkpoint interval, and checks its inputs.
     pub(crate) async fn resolve(&self, api: &Api, spec: &mut JobSpec, origin: Origin<'_>) -> ApiResult<()> {
         if !spec.data.is_empty() {
-            job_inputs::require_resolved(spec)?;
             Box::pin(self.datasets.resolve(api, spec)).await?;
         }
         Box::pin(input_rights::require(api, self, spec, origin)).await?;
