@@ -1,5 +1,7 @@
 //! Jobs and services that read the checkpoints of other jobs, and the outputs of arrays.
 
+use serde_json::json;
+
 use super::harness::*;
 use super::mesh::Plan;
 use super::resuming::{durable, said, stored};
@@ -111,4 +113,21 @@ fn a_job_reads_all_trials_of_an_array_or_the_best_one() {
     let [all, lowest] = ["", "@min:loss"].map(read);
     said(project.state(), &all, "has: ./0/out/n:0 ./1/out/n:1 ./2/out/n:2 ./3/out/n:3 .");
     said(project.state(), &lowest, "has: ./out/n:1 .");
+}
+
+#[test]
+fn a_reader_stays_in_the_regions_of_its_array_whose_metrics_no_record_has() {
+    let project = Project::on(
+        [("alpha", "us"), ("beta", "eu")].map(|(name, region)| Plan { region, ..Plan::new(name) }),
+    );
+    let run = "echo $STARLING_ARRAY_INDEX >n; echo starling-metrics: score=$((STARLING_ARRAY_INDEX % 2))";
+    let sweep = json!({"run": run, "array": 3, "outputs": "n", "placement": {"regions": ["eu"]}});
+    let best = format!("job:{}@max:score", submit(project.state(), &sweep.to_string()));
+    let reader = json!({"run": "test $(cat best/n) = 1", "mounts": [{"at": "best", "data": best}]});
+    let reader = submit(project.state(), &reader.to_string());
+    let shown = in_state(project.state(), &reader, &["succeeded"]);
+    assert_eq!(shown["attempts"][0]["cluster"], "beta");
+    project.expect(&format!("job show {reader}"), 0, "whose score is the best");
+    let record = get(project.state(), &format!("/v1/jobs/{reader}/record")).expect("a record");
+    assert!(!record["files"].to_string().contains("alpha"), "{record}");
 }

@@ -14,6 +14,5 @@ pub mod transfer;
 
 pub use self::health::{TreeCustody, loss};
 pub use self::locality::dataset_sources;
-pub use self::stored_tree::{
-    COPIES_MAX, CheckpointId, Export, PROBLEM_BYTES_MAX, Role, StoredTree, Taken, TreeCopy,
-};
+pub use self::stored_tree::{COPIES_MAX, Export, PROBLEM_BYTES_MAX, Role, StoredTree, Taken, TreeCopy};
+pub use crate::spec::files::CheckpointId;

@@ -1,13 +1,11 @@
 //! A tree of files as a record lists it: its role, its copies, and who can say whether it still exists.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{CompactSort, Epoch, Home, PeerName, WallTime};
 
 use crate::report::{Liveness, View};
-use crate::spec::files::{COPIES, Tree};
+use crate::spec::files::{COPIES, CheckpointId, Tree};
 
 /// The most copies that a record lists for one tree, including those on unreachable or failing holders.
 pub const COPIES_MAX: usize = 5;
@@ -86,21 +84,6 @@ fn usual_copies() -> u8 {
 
 fn is_usual_copies(copies: &u8) -> bool {
     *copies == COPIES
-}
-
-/// Names a checkpoint within its job. A greater one is newer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-pub struct CheckpointId {
-    /// The attempt that wrote it.
-    pub epoch: Epoch,
-    /// The checkpoint's number within that attempt, from 1. Numbers may be skipped.
-    pub sequence: u64,
-}
-
-impl fmt::Display for CheckpointId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.epoch.0, self.sequence)
-    }
 }
 
 /// When and how a snapshot was taken.

@@ -6,10 +6,9 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, JobId};
 
 use super::after::On;
+use super::files::CheckpointId;
 use crate::JobSpec;
-use crate::files::CheckpointId;
 use crate::input::words;
-use crate::monitoring::samples;
 
 /// Begins an entry of `data` that names a job. If the entry reads the outputs of a single job, the peer that accepts the
 /// reading job replaces what follows with the full id. All other entries stay as written, and get a [`JobInput`].
@@ -35,8 +34,8 @@ pub fn selection_of(entry: &str) -> Option<Selection> {
         Some((_, "latest")) => Some(Selection::Latest),
         Some((_, "ok")) => Some(Selection::Succeeded),
         Some((_, text)) => match text.split_once(':') {
-            Some(("min", metric)) if samples::is_name(metric) => Some(Selection::Min(metric.into())),
-            Some(("max", metric)) if samples::is_name(metric) => Some(Selection::Max(metric.into())),
+            Some(("min", metric)) if is_metric(metric) => Some(Selection::Min(metric.into())),
+            Some(("max", metric)) if is_metric(metric) => Some(Selection::Max(metric.into())),
             _ => {
                 let (epoch, sequence) = text.split_once('.')?;
                 let id = CheckpointId { epoch: Epoch(epoch.parse().ok()?), sequence: sequence.parse().ok()? };
@@ -44,6 +43,11 @@ pub fn selection_of(entry: &str) -> Option<Selection> {
             }
         },
     }
+}
+
+fn is_metric(name: &str) -> bool {
+    (1..=64).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_./-".contains(&byte))
 }
 
 /// What follows the job in an entry of `data`.
@@ -124,8 +128,9 @@ pub enum Chosen {
         job: JobId,
         /// The metric by which it is the best.
         metric: String,
-        /// The metric's last value.
-        value: serde_json::Number,
+        /// The metric's last value, unless that must stay within the trial's regions. A record can be anywhere.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        value: Option<serde_json::Number>,
     },
 }
 
@@ -139,7 +144,10 @@ impl fmt::Display for JobInput {
             Some(Chosen::Trials { read, of }) => {
                 write!(f, "the outputs of {read} of the {of} jobs of array {id}")
             }
-            Some(Chosen::Best { index, job, metric, value }) => {
+            Some(Chosen::Best { index, job, metric, value: None }) => {
+                write!(f, "the outputs of job {id}.{index} ({}), whose {metric} is the best", job.short())
+            }
+            Some(Chosen::Best { index, job, metric, value: Some(value) }) => {
                 write!(f, "the outputs of job {id}.{index} ({}), whose {metric} is {value}", job.short())
             }
         }

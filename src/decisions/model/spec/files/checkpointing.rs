@@ -1,7 +1,10 @@
 //! A job's settings for the checkpoints that the mesh keeps for it.
 
+use std::fmt;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::Epoch;
 
 use super::COPIES;
 
@@ -13,6 +16,21 @@ pub const CHECKPOINTS_KEPT_MAX: u8 = 8;
 const LISTED_BEYOND_KEEP: usize = 4;
 /// The room that one checkpoint may take in a record.
 const LISTED_BYTES: usize = 2_000;
+
+/// Names a checkpoint within its job. A greater one is newer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct CheckpointId {
+    /// The attempt that wrote it.
+    pub epoch: Epoch,
+    /// The checkpoint's number within that attempt, from 1. Numbers may be skipped.
+    pub sequence: u64,
+}
+
+impl fmt::Display for CheckpointId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.epoch.0, self.sequence)
+    }
+}
 
 /// How the mesh keeps a job's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, TreeId};
 
-pub use self::checkpointing::{CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, Checkpointing};
+pub use self::checkpointing::{CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, CheckpointId, Checkpointing};
 pub use self::dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use self::restricted::Restricted;
 pub use self::restriction::Restriction;

@@ -68,17 +68,22 @@ async fn hand_over(api: &Api, reader: JobRecord) -> ApiResult<()> {
         let (Some((which, _)), Some(selection)) = (awaited, selection_of(&entry)) else { continue };
         // The coordinator cancels a job whose array is gone.
         let Some(source) = resolve::existing(api, array).await? else { continue };
-        let amendment = match choose(api, &source, &selection).await? {
+        let built = match choose(api, &source, &selection).await? {
             Choice::Later(_) => continue,
-            Choice::Never(why) => {
-                let why = format!("never started: job {} {why}", array.short());
-                Amendment::Unmet { which, why, at: wall_now() }
+            Choice::Never(why) => Err(why),
+            Choice::Ready(_, parts) | Choice::Elsewhere(parts) => {
+                input_trees::build(api, &entry, &source, selection, &parts).await?
             }
-            Choice::Ready(_, parts) => {
-                let (input, dataset) = input_trees::build(api, &entry, &source, selection, &parts).await?;
+        };
+        let amendment = match built {
+            Ok((input, dataset)) => {
                 let plan = plan_copies(&api.handle.view(), &reader.spec.placement, &dataset);
                 let plan = plan.ok_or(ApiError::Internal("the holders of an input"))?;
                 Amendment::TakeTrials(Box::new(TakenInput { input, dataset, plan }))
+            }
+            Err(why) => {
+                let why = format!("never started: job {} {why}", array.short());
+                Amendment::Unmet { which, why, at: wall_now() }
             }
         };
         match api.amend(reader.birth.clone(), amendment).await {

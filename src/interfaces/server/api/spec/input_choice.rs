@@ -1,26 +1,41 @@
 //! Chooses the files that an entry such as `job:train@latest` or `job:sweep@min:loss` stands for.
 
+use std::time::Duration;
+
 use futures::{StreamExt, TryStreamExt};
+use starling_client::documents::SamplesDocument;
 use starling_controllers::datasets::compose::Parts;
 use starling_model::datasets::{BYTES_MAX, FILES_MAX};
+use starling_model::files::flow::{Class, Flow};
+use starling_model::files::holders::may_store;
 use starling_model::files::{CheckpointId, Role};
 use starling_model::record::files::ResultStatus;
 use starling_model::record::job_input::latest_checkpoint;
+use starling_model::record::measured::metrics;
 use starling_model::report::View;
 use starling_model::spec::job_input::{Chosen, Selection, TRIALS_MAX};
-use starling_model::{JobRecord, JobState};
+use starling_model::{AttemptSummary, JobRecord, JobState};
+use starling_os::task;
+use starling_peering::CallError;
+use starling_protocol::api::AttemptKey;
 
 use super::job_inputs::RESUMES_MAX;
+use crate::api::peers::forward;
 use crate::api::record::resolve;
-use crate::api::{Api, ApiResult};
+use crate::api::{Api, ApiError, ApiResult};
 
 /// How many trials' records are read at once.
 const READS_MAX: usize = 16;
+/// How long a cluster may take to send a trial's metrics.
+const METRICS_WITHIN: Duration = Duration::from_secs(10);
+const NO_OUTPUTS: &str = "has no job that has succeeded and left outputs";
 
 /// What an entry stands for at present. Each reason completes the words "job ID".
 #[derive(Debug)]
 pub(super) enum Choice {
     Ready(Chosen, Parts),
+    /// Only a cluster that may store these candidates may also read the metrics that decide among them.
+    Elsewhere(Parts),
     /// The files are still to come.
     Later(String),
     /// There are no such files.
@@ -47,7 +62,7 @@ pub(super) async fn choose(api: &Api, source: &JobRecord, selection: &Selection)
     let records: Vec<Option<JobRecord>> =
         futures::stream::iter(reads).buffered(READS_MAX).try_collect().await?;
     let indices = (0..array.len()).filter_map(|rank| array.index(rank));
-    Ok(of_trials(&api.handle.view(), &id, indices.zip(records).collect(), selection))
+    of_trials(api, source, indices.zip(records).collect(), selection).await
 }
 
 /// The job that stands for a trial: the trial itself, or the last job that has resumed it.
@@ -115,20 +130,22 @@ fn is_unfinished(view: &View, job: &JobRecord) -> bool {
         || job.state == JobState::Succeeded && job.result_status() == ResultStatus::Pending && may_store
 }
 
-fn of_trials(
-    view: &View,
-    id: &str,
+async fn of_trials(
+    api: &Api,
+    array: &JobRecord,
     mut trials: Vec<(u32, Option<JobRecord>)>,
     selection: &Selection,
-) -> Choice {
+) -> ApiResult<Choice> {
+    let view = api.handle.view();
+    let id = array.id().short();
     trials.sort_unstable_by_key(|(index, _)| *index);
     let of = trials.len() as u32;
     let mut succeeded = Vec::new();
     let mut first_failure = None;
     for (index, job) in trials {
         match job {
-            Some(job) if is_unfinished(view, &job) => {
-                return Choice::Later(format!("has no result yet for its index {index}"));
+            Some(job) if is_unfinished(&view, &job) => {
+                return Ok(Choice::Later(format!("has no result yet for its index {index}")));
             }
             Some(job)
                 if job.state == JobState::Succeeded && job.result_status() == ResultStatus::Complete =>
@@ -138,26 +155,41 @@ fn of_trials(
             _ => first_failure = first_failure.or(Some(index)),
         }
     }
-    match (selection, first_failure) {
-        (Selection::Min(metric), _) => best(id, &succeeded, metric, 1.0),
-        (Selection::Max(metric), _) => best(id, &succeeded, metric, -1.0),
-        (Selection::Outputs, Some(index)) => Choice::Never(format!(
-            "has a complete result for only {} of its {of} jobs, and none for {id}.{index}; resume those that have \
-             failed, or read the others with job:{id}@ok",
-            succeeded.len()
-        )),
-        _ => all(&succeeded, of),
+    let (metric, sign) = match (selection, first_failure) {
+        (Selection::Min(metric), _) => (metric, 1.0),
+        (Selection::Max(metric), _) => (metric, -1.0),
+        (Selection::Outputs, Some(index)) => {
+            return Ok(Choice::Never(format!(
+                "has a complete result for only {} of its {of} jobs, and none for {id}.{index}; resume those that \
+                 have failed, or read the others with job:{id}@ok",
+                succeeded.len()
+            )));
+        }
+        _ => return Ok(all(&succeeded, of)),
+    };
+    let is_inside =
+        view.members.get(&api.name).and_then(|me| may_store(me, &array.spec.placement)) == Some(true);
+    let candidates = outputs_of(&succeeded);
+    if !is_inside && !metrics::may_hold(array) {
+        let has_none = candidates.trees().is_empty();
+        return Ok(if has_none { Choice::Never(NO_OUTPUTS.into()) } else { Choice::Elsewhere(candidates) });
     }
+    let reads: Vec<_> = succeeded.iter().map(|(_, job)| last_value(api, job, metric)).collect();
+    let values: Vec<Option<f64>> = futures::stream::iter(reads).buffered(READS_MAX).try_collect().await?;
+    Ok(best(&id, &succeeded, &values, metric, sign))
+}
+
+fn outputs_of(trials: &[(u32, JobRecord)]) -> Parts {
+    Parts::Trials(trials.iter().map(|(index, job)| (*index, job.files.outputs().cloned())).collect())
 }
 
 fn all(succeeded: &[(u32, JobRecord)], of: u32) -> Choice {
-    let parts =
-        Parts::Trials(succeeded.iter().map(|(index, job)| (*index, job.files.outputs().cloned())).collect());
+    let parts = outputs_of(succeeded);
     let trees = parts.trees();
     let files: u64 = trees.iter().map(|stored| stored.tree.files).sum();
     let bytes: u64 = trees.iter().map(|stored| stored.tree.bytes.0).sum();
     if trees.is_empty() {
-        Choice::Never("has no job that has succeeded and left outputs".into())
+        Choice::Never(NO_OUTPUTS.into())
     } else if files > FILES_MAX || bytes > BYTES_MAX {
         Choice::Never(format!(
             "has {files} files and {bytes} bytes of outputs, which is more than a dataset may have"
@@ -168,16 +200,15 @@ fn all(succeeded: &[(u32, JobRecord)], of: u32) -> Choice {
 }
 
 /// The trial for which the metric, multiplied by `sign`, is the lowest. The trials are in the order of their indices.
-fn best(id: &str, succeeded: &[(u32, JobRecord)], metric: &str, sign: f64) -> Choice {
+fn best(id: &str, succeeded: &[(u32, JobRecord)], values: &[Option<f64>], metric: &str, sign: f64) -> Choice {
     let mut best: Option<(u32, &JobRecord, f64)> = None;
-    for (index, job) in succeeded {
-        let Some(value) = last_value(job, metric).filter(|value| value.is_finite()) else { continue };
+    for ((index, job), value) in succeeded.iter().zip(values) {
+        let Some(value) = *value else { continue };
         if best.is_none_or(|(_, _, known)| sign * value < sign * known) {
             best = Some((*index, job, value));
         }
     }
-    let found = best.and_then(|(index, job, value)| Some((index, job, serde_json::Number::from_f64(value)?)));
-    let Some((index, job, value)) = found else {
+    let Some((index, job, value)) = best else {
         return Choice::Never(format!(
             "has no job that has succeeded with a finite last value of {metric}; `starling jobs --array {id}` shows \
              their states and metrics"
@@ -185,6 +216,7 @@ fn best(id: &str, succeeded: &[(u32, JobRecord)], metric: &str, sign: f64) -> Ch
     };
     match job.files.outputs() {
         Some(outputs) => {
+            let value = if metrics::may_hold(job) { serde_json::Number::from_f64(value) } else { None };
             let chosen = Chosen::Best { index, job: job.id(), metric: metric.into(), value };
             Choice::Ready(chosen, Parts::Outputs(outputs.clone()))
         }
@@ -192,6 +224,28 @@ fn best(id: &str, succeeded: &[(u32, JobRecord)], metric: &str, sign: f64) -> Ch
     }
 }
 
-fn last_value(_job: &JobRecord, _metric: &str) -> Option<f64> {
-    None
+/// A trial's last value of a metric, if that is finite. The metrics of a job that is bound to regions are not in its
+/// record, so its cluster is asked. If that does not answer, no trial can be called the best.
+async fn last_value(api: &Api, job: &JobRecord, metric: &str) -> ApiResult<Option<f64>> {
+    if metrics::may_hold(job) {
+        return Ok(metrics::last(job).get(metric).copied());
+    }
+    let is_member = |attempt: &&AttemptSummary| api.handle.view().members.contains_key(&attempt.cluster);
+    let Some(attempt) = job.attempts.last().filter(is_member) else { return Ok(None) };
+    let key = AttemptKey { job: job.id(), epoch: attempt.epoch };
+    let samples = if attempt.cluster == api.name {
+        let handle = api.handle.clone();
+        task::spawn_blocking(move || handle.samples(key)).await.map_err(|_| ApiError::Internal("samples"))?
+    } else {
+        let uri = format!("/v1/local/jobs/{}/samples?epoch={}", key.job, key.epoch);
+        let request = api.request_to(&attempt.cluster, "GET", uri, Vec::new());
+        let flow = Flow::of_job(Class::Start, &job.spec, "samples");
+        let answer = async {
+            forward::read_answer(api.handle.proxy_within(&attempt.cluster, request, &flow).await?).await
+        };
+        let late = |_| CallError::Unreachable(attempt.cluster.clone(), api.name.clone());
+        let bytes = tokio::time::timeout(METRICS_WITHIN, answer).await.map_err(late)??;
+        serde_json::from_slice::<SamplesDocument>(&bytes).map_err(|_| ApiError::Internal("samples"))?.samples
+    };
+    Ok(samples.and_then(|samples| samples.metrics.get(metric)?.newest()))
 }

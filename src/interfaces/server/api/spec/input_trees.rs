@@ -44,36 +44,42 @@ pub struct LocalInput {
     task: Option<u64>,
 }
 
+/// A cluster's answer: how far its build has come, or why there are no such files, in words that follow "job ID".
+type Answer = Result<Build, String>;
+
 /// `POST /v1/local/inputs`
-pub async fn local(State(api): State<Api>, body: BoundedBody) -> ApiResult<Json<Build>> {
+pub async fn local(State(api): State<Api>, body: BoundedBody) -> ApiResult<Json<Answer>> {
     // The administrator of a peer without the CA key sees no tenant here, but that peer coordinates jobs like any other.
     // The answer holds no file.
     let api = if api.own_cluster().is_some() { api.as_peer() } else { api };
     Box::pin(build_here(&api, &body.json()?)).await.map(Json)
 }
 
-async fn build_here(api: &Api, wanted: &LocalInput) -> ApiResult<Build> {
+async fn build_here(api: &Api, wanted: &LocalInput) -> ApiResult<Answer> {
     let source = resolve::get(api, wanted.job).await?;
     let key = (wanted.job, wanted.selection.clone());
     if let Some(task) = wanted.task {
-        return Ok(compose::progress(&api.datasets, &key, task).await?);
+        return Ok(Ok(compose::progress(&api.datasets, &key, task).await?));
     }
     let id = wanted.job.short();
     let allowed =
         api.handle.view().members.get(&api.name).and_then(|me| may_store(me, &source.spec.placement));
+    let outside = || ApiError::Conflict(format!("{} may not store the files of job {id}", api.name));
     if allowed != Some(true) {
-        return Err(ApiError::Conflict(format!("{} may not store the files of job {id}", api.name)));
+        return Err(outside());
     }
     match choose(api, &source, &wanted.selection).await? {
         Choice::Ready(chosen, parts) => {
             let flow = Flow::of_job(Class::Start, &source.spec, "files");
-            Ok(compose::start(api, &api.datasets, key, chosen, parts, flow).await?)
+            Ok(Ok(compose::start(api, &api.datasets, key, chosen, parts, flow).await?))
         }
-        Choice::Later(why) | Choice::Never(why) => Err(ApiError::Conflict(format!("job {id} {why}"))),
+        Choice::Elsewhere(_) => Err(outside()),
+        Choice::Later(why) => Err(ApiError::Conflict(format!("job {id} {why}"))),
+        Choice::Never(why) => Ok(Err(why)),
     }
 }
 
-async fn ask(api: &Api, cluster: &PeerName, wanted: &LocalInput) -> ApiResult<Build> {
+async fn ask(api: &Api, cluster: &PeerName, wanted: &LocalInput) -> ApiResult<Answer> {
     if *cluster == api.name {
         return Box::pin(build_here(api, wanted)).await;
     }
@@ -100,14 +106,15 @@ fn builders(view: &View, parts: &Parts) -> Vec<PeerName> {
     all.into_iter().take(COPIES.into()).map(|(peer, _)| peer.clone()).collect()
 }
 
-/// Has the tree for this entry built. The first of the dataset's holders has it on its disk.
+/// Has the tree for this entry built. The first of the dataset's holders has it on its disk. The inner error says why
+/// there are no such files.
 pub(super) async fn build(
     api: &Api,
     entry: &str,
     source: &JobRecord,
     selection: Selection,
     parts: &Parts,
-) -> ApiResult<(JobInput, DatasetUse)> {
+) -> ApiResult<Result<(JobInput, DatasetUse), String>> {
     let mut holders = builders(&api.handle.view(), parts);
     let places = parts.trees().first().map(|stored| stored.places()).unwrap_or_default();
     let mut failure = ApiError::Conflict(format!(
@@ -116,10 +123,11 @@ pub(super) async fn build(
     ));
     while let Some(builder) = holders.first() {
         match build_at(api, builder, source.id(), selection.clone()).await {
-            Ok((tree, chosen)) => {
+            Ok(Err(why)) => return Ok(Err(why)),
+            Ok(Ok((tree, chosen))) => {
                 let input = JobInput::new(source.id(), &source.spec.tenant, Some(chosen));
                 let name = input.dataset_name();
-                return Ok((input, DatasetUse { entry: entry.into(), name, version: 1, tree, holders }));
+                return Ok(Ok((input, DatasetUse { entry: entry.into(), name, version: 1, tree, holders })));
             }
             Err(error) => failure = error,
         }
@@ -133,13 +141,13 @@ async fn build_at(
     cluster: &PeerName,
     job: JobId,
     selection: Selection,
-) -> ApiResult<(Tree, Chosen)> {
+) -> ApiResult<Result<(Tree, Chosen), String>> {
     let mut wanted = LocalInput { job, selection, task: None };
     loop {
-        let Build { task, built } = ask(api, cluster, &wanted).await?;
-        if let Some(built) = built {
-            return Ok(built);
+        match ask(api, cluster, &wanted).await? {
+            Ok(Build { built: Some(built), .. }) => return Ok(Ok(built)),
+            Ok(Build { task, built: None }) => wanted.task = Some(task),
+            Err(why) => return Ok(Err(why)),
         }
-        wanted.task = Some(task);
     }
 }

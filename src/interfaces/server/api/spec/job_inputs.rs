@@ -128,8 +128,13 @@ pub(crate) async fn take(
     selection: &Selection,
     effort: Effort,
 ) -> ApiResult<(JobInput, Option<DatasetUse>)> {
-    let (chosen, parts) = match choose(api, source, selection).await? {
-        Choice::Ready(chosen, parts) => (chosen, parts),
+    let (wanted, parts) = match choose(api, source, selection).await? {
+        Choice::Ready(chosen, _) if effort == Effort::Choose => {
+            return Ok((JobInput::new(source.id(), &source.spec.tenant, Some(chosen)), None));
+        }
+        // With its number, all jobs of one request get the same checkpoint.
+        Choice::Ready(Chosen::Checkpoint(id), parts) => (Selection::Checkpoint(id), parts),
+        Choice::Ready(_, parts) | Choice::Elsewhere(parts) => (selection.clone(), parts),
         Choice::Never(why) => return Err(refusal(source.id(), &why)),
         Choice::Later(why) => {
             let advice =
@@ -137,19 +142,13 @@ pub(crate) async fn take(
             return Err(refusal(source.id(), &format!("{why}; {advice}")));
         }
     };
-    if effort == Effort::Choose {
-        return Ok((JobInput::new(source.id(), &source.spec.tenant, Some(chosen)), None));
-    }
-    let Chosen::Checkpoint(id) = chosen else {
-        let (input, dataset) = input_trees::build(api, entry, source, selection.clone(), &parts).await?;
-        return Ok((input, Some(dataset)));
-    };
-    // The number makes all jobs of one request get the same checkpoint, unless the job has just replaced it.
-    let mut built = input_trees::build(api, entry, source, Selection::Checkpoint(id), &parts).await;
+    let mut built = input_trees::build(api, entry, source, wanted, &parts).await?;
+    // The job may just have replaced that checkpoint.
     if built.is_err() && *selection == Selection::Latest {
-        built = input_trees::build(api, entry, source, Selection::Latest, &parts).await;
+        built = input_trees::build(api, entry, source, Selection::Latest, &parts).await?;
     }
-    built.map(|(input, dataset)| (input, Some(dataset)))
+    let (input, dataset) = built.map_err(|why| refusal(source.id(), &why))?;
+    Ok((input, Some(dataset)))
 }
 
 /// Notes in a spec what an entry stands for.
