@@ -77,6 +77,8 @@ fn a_checkpoint_is_read_and_served_after_its_job_has_pruned_it_and_is_gone() {
     project.expect(&format!("job show {first}"), 0, "job:train@latest is checkpoint 1.1");
     project.run(&format!("job release {first}")).ok();
     said(project.state(), &first, "has: ./out/model:step 1 .");
+    let again = project.submit(&format!("rerun {first}"));
+    said(project.state(), &again, "has: ./out/model:step 1 .");
     project.run("service rollback chat").ok();
     serves_step(1, 1);
     project.run("service restart chat").ok();
@@ -127,7 +129,7 @@ fn a_reader_stays_in_the_regions_of_its_array_whose_metrics_no_record_has() {
     let reader = submit(project.state(), &reader.to_string());
     let shown = in_state(project.state(), &reader, &["succeeded"]);
     assert_eq!(shown["attempts"][0]["cluster"], "beta");
-    project.expect(&format!("job show {reader}"), 0, "whose score is the best");
+    assert!(cli(project.state(), &["job", "show", &reader]).ok().out.contains("whose score is the best"));
     let record = get(project.state(), &format!("/v1/jobs/{reader}/record")).expect("a record");
     assert!(!record["files"].to_string().contains("alpha"), "{record}");
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::array::ArrayChange;
 use super::files::{ResultStatus, new_files};
-use super::{Birth, Refused, fork, stand_in};
 use super::job_input::{awaits_trials, reads_trials};
+use super::{Birth, Refused, fork, stand_in};
 use crate::files::holders::Plan;
 use crate::files::{Role, StoredTree};
 use crate::spec::after::{After, On};
@@ -44,9 +44,6 @@ impl JobRecord {
     /// `other` is the record of the job that `after` names, or none if that job has ended and its record was
     /// garbage-collected.
     pub fn dependency_status(&self, after: &After, other: Option<&JobRecord>) -> DependencyStatus {
-        if let Some(status) = other.and_then(|other| self.status_whatever_its_end(after, other)) {
-            return status;
-        }
         let id = after.birth.id().short();
         let unmet = |why: String| DependencyStatus::Unmet(format!("never started: {why}"));
         let ended =
@@ -58,6 +55,9 @@ impl JobRecord {
                 (true, Some(_)) => DependencyStatus::Waiting,
                 (true, None) => unmet(format!("the files of job {id} are no longer kept")),
             };
+        }
+        if let Some(status) = other.and_then(|other| self.status_whatever_its_end(after, other)) {
+            return status;
         }
         let other = match other {
             None if self.inherits_from(after) => {

@@ -62,8 +62,8 @@ pub fn list_chosen(view: &View, record: &mut JobRecord) -> Result<(), String> {
     for dataset in spec.datasets().iter().filter(|dataset| options.inputs.contains_key(&dataset.entry)) {
         match plan_copies(view, &spec.placement, dataset).zip(role_of(&spec, &dataset.entry)) {
             Some((plan, role)) => record.files.add(role, dataset.tree, &plan),
-            // A resumed job also takes over the copies of the job that it continues.
-            None if options.resumes.is_some() => {}
+            // A resumed job or a rerun also takes over the copies of the old job.
+            None if options.resumes.is_some() || options.reruns.is_some() => {}
             None => {
                 return Err(format!("the clusters that had the input {} have left the mesh", dataset.entry));
             }

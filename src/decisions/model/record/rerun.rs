@@ -58,11 +58,17 @@ pub fn spec_to_rerun(old: &JobRecord, array: Option<&JobRecord>, replaces: bool)
 
 /// Makes the entries of `data` that still wait for one job's files name its successor.
 pub fn rename_source(spec: &mut JobSpec, old: JobId, new: JobId) {
+    let mut options = spec.options();
+    for input in options.inputs.values_mut().filter(|input| input.job == old && input.chosen.is_none()) {
+        input.job = new;
+    }
+    spec.set_options(&options);
     let prefix = format!("{JOB_PREFIX}{old}");
     for position in 0..spec.data.len() {
         let entry = spec.data[position].clone();
         let Some(rest) = entry.strip_prefix(&prefix) else { continue };
-        if spec.datasets().iter().any(|dataset| dataset.entry == entry) {
+        if options.inputs.contains_key(&entry) || spec.datasets().iter().any(|dataset| dataset.entry == entry)
+        {
             continue;
         }
         let renamed = format!("{JOB_PREFIX}{new}{rest}");

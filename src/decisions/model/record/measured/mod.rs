@@ -48,7 +48,10 @@ impl Measured {
             cost::note(&mut next, self.epoch, cost);
         }
         if let Some(reported) = &self.metrics {
-            let is_final = matches!(self.carrier, Carrier::Change(Change::Close { .. }) | Carrier::Amendment(Amendment::CloseWithNewFiles(_)));
+            let is_final = matches!(
+                self.carrier,
+                Carrier::Change(Change::Close { .. }) | Carrier::Amendment(Amendment::CloseWithNewFiles(_))
+            );
             metrics::note(&mut next, self.epoch, reported, is_final);
         }
         Ok(next)

@@ -10,8 +10,10 @@ use starling_model::files::flow::{Class, Flow};
 use starling_model::files::holders::may_store;
 use starling_model::files::{CheckpointId, Role};
 use starling_model::record::files::ResultStatus;
+use starling_model::record::files::new_files::status_for_reader;
 use starling_model::record::job_input::latest_checkpoint;
 use starling_model::record::measured::metrics;
+use starling_model::record::resume::is_false_start;
 use starling_model::report::View;
 use starling_model::spec::job_input::{Chosen, Selection, TRIALS_MAX};
 use starling_model::{AttemptSummary, JobRecord, JobState};
@@ -65,7 +67,7 @@ pub(super) async fn choose(api: &Api, source: &JobRecord, selection: &Selection)
     of_trials(api, source, indices.zip(records).collect(), selection).await
 }
 
-/// The job that stands for a trial: the trial itself, or the last job that has resumed it.
+/// The job that stands for a trial: the trial itself, or the last job that has resumed it or run it again.
 async fn trial(api: &Api, array: &JobRecord, rank: u32) -> ApiResult<Option<JobRecord>> {
     let is_created = array.array.as_ref().is_some_and(|state| rank < state.opened);
     let (true, Some(birth)) = (is_created, array.child_birth(rank)) else { return Ok(None) };
@@ -74,7 +76,7 @@ async fn trial(api: &Api, array: &JobRecord, rank: u32) -> ApiResult<Option<JobR
         let Some(next) = job.as_ref().and_then(JobRecord::resumed_as) else { break };
         // A successor that was removed, or that ended before it took anything over, stands for nothing.
         match resolve::existing(api, next).await? {
-            Some(next) if !next.state.is_final() || next.waits_for().next().is_none() => job = Some(next),
+            Some(next) if !is_false_start(&next) => job = Some(next),
             _ => break,
         }
     }
@@ -89,7 +91,7 @@ fn of_job(job: &JobRecord, selection: &Selection) -> Choice {
     match selection {
         Selection::Latest => checkpoint(job, latest_checkpoint(job).map(|(id, _)| id)),
         Selection::Checkpoint(wanted) => checkpoint(job, Some(*wanted)),
-        Selection::Outputs => match (job.state, job.result_status(), job.files.outputs()) {
+        Selection::Outputs => match (job.state, status_for_reader(job), job.files.outputs()) {
             (JobState::Succeeded, ResultStatus::Complete, Some(outputs)) => {
                 Choice::Ready(Chosen::Outputs, Parts::Outputs(outputs.clone()))
             }
@@ -127,7 +129,7 @@ fn checkpoint(job: &JobRecord, wanted: Option<CheckpointId>) -> Choice {
 fn is_unfinished(view: &View, job: &JobRecord) -> bool {
     let may_store = job.attempts.last().is_some_and(|attempt| view.members.contains_key(&attempt.cluster));
     !job.state.is_final()
-        || job.state == JobState::Succeeded && job.result_status() == ResultStatus::Pending && may_store
+        || job.state == JobState::Succeeded && status_for_reader(job) == ResultStatus::Pending && may_store
 }
 
 async fn of_trials(
@@ -148,7 +150,7 @@ async fn of_trials(
                 return Ok(Choice::Later(format!("has no result yet for its index {index}")));
             }
             Some(job)
-                if job.state == JobState::Succeeded && job.result_status() == ResultStatus::Complete =>
+                if job.state == JobState::Succeeded && status_for_reader(job) == ResultStatus::Complete =>
             {
                 succeeded.push((index, job));
             }
