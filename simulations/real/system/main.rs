@@ -92,6 +92,7 @@ mod stored_copies;
 mod strangers;
 mod submitted_code;
 mod surroundings;
+mod sweeps;
 mod three_peers;
 mod trace;
 mod training_commands;

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 use super::quoting::quoted;
 use super::{SpecErrors, read_tree};
 use crate::JobSpec;
-use crate::input::{Field, Mistakes, Value};
+use crate::input::{Field, Mistakes, Value, from_json};
 use crate::spec::array::{AT_ONCE_MAX, ArraySpec, INDICES_MAX, Range};
 use crate::spec::sweep::{
     Axis, NAME_BYTES_MAX, PARAMETERS_MAX, SWEEP_BYTES_MAX, Sweep, VALUE_BYTES_MAX, fill,
@@ -139,7 +139,7 @@ pub(super) fn array_text(array: &ArraySpec, sweep: Option<&Sweep>) -> Option<Str
     Some(array.to_string())
 }
 
-/// Checks the sweep against the finished spec.
+/// Checks the sweep against the finished spec. These mistakes leave out the value, which is right by itself.
 pub(super) fn check(field: &Field, sweep: &Sweep, spec: &JobSpec, m: &mut Mistakes) {
     for (key, value) in super::render::document(spec) {
         let (key, fixed) = match key.as_str() {
@@ -152,12 +152,12 @@ pub(super) fn check(field: &Field, sweep: &Sweep, spec: &JobSpec, m: &mut Mistak
                 "{key} has {{{name}}}, but is the same for all trials: parameters can be in run, setup, env, warn, \
                  and the paths of outputs and checkpoint"
             );
-            field.wrong(m, want);
+            field.wrong_secret(m, want);
             return;
         }
     }
     if let Err(want) = fill::check(spec, sweep) {
-        field.wrong(m, want);
+        field.wrong_secret(m, want);
     }
 }
 
@@ -205,7 +205,8 @@ fn scalar(value: &str) -> String {
 /// The job file with this JSON or YAML as its `sweep`. A grid is merged into the file's own, and replaces the
 /// parameters of the same names. Any other pair of sweeps stays a mistake.
 pub fn with_sweep(document: &[u8], value: &str) -> Result<String, SpecErrors> {
-    let given = read_tree(value.as_bytes())?;
+    // As YAML, a list in JSON could not have escaped surrogate pairs.
+    let given = from_json(value).or_else(|_| read_tree(value.as_bytes()))?;
     let mut root = read_tree(document)?;
     if let Value::Map(pairs) = &mut root.value {
         let own = pairs.iter_mut().find(|(key, _)| key == "sweep").map(|(_, own)| &mut own.value);

@@ -150,7 +150,16 @@ impl Comparison {
     async fn read_metrics(&mut self, ctx: &CommandContext) {
         let cluster =
             |row: &Row| Some(row.job().attempts.iter().rfind(|a| a.started_at_ms.is_some())?.cluster.clone());
-        let mut started: Vec<&mut Row> = self.rows.iter_mut().filter(|row| cluster(row).is_some()).collect();
+        let mut started: Vec<&mut Row> = Vec::new();
+        for row in &mut self.rows {
+            let recorded = &row.job().metrics;
+            row.metrics = (!recorded.is_empty()).then(|| recorded.0.clone());
+            // The record has an ended job's last values. Only its cluster has the newest of a job that runs.
+            let is_final = row.job().done && row.metrics.is_some();
+            if !is_final && cluster(row).is_some() {
+                started.push(row);
+            }
+        }
         // A cluster that is down costs one timeout, and not one for each of its jobs.
         let mut silent = BTreeSet::new();
         for batch in started.chunks_mut(ASKED_AT_ONCE) {
@@ -287,6 +296,12 @@ impl Comparison {
                 job["metrics"] = json!(metrics);
             }
             if let Some(successor) = &row.successor {
+                // The listed job's own metrics are outdated.
+                if let Some(fields) = job.as_object_mut()
+                    && row.metrics.is_none()
+                {
+                    fields.remove("metrics");
+                }
                 job["successor"] = json!({ "id": successor.id, "state": successor.state });
             }
         }
