@@ -164,9 +164,24 @@ class PackageTests(unittest.TestCase):
         first = self.mesh.run("echo made >file", output="file", cpus="100m")
         read = 'cat "$STARLING_DATA/file"'
         readers = [self.mesh.run(read, data=[first], after=first), self.mesh.submit({"run": read, "data": first})]
+        readers.append(self.mesh.run(["cat", "in/file"], mount={"in": first}))
         for reader in readers:
             reader.wait()
             self.assertEqual(list(reader.logs()), ["made"])
+
+    def test_a_sweep_is_repaired_and_its_best_trial_is_forked(self):
+        script = 'echo $0 >>"$CHECKPOINT_PATH/steps"; cat "$CHECKPOINT_PATH/steps"; echo starling-metrics: loss=$0'
+        command = ["sh", "-c", script + '; [ $0 != 1 ] || [ "$FIX" ]']
+        sweep = self.mesh.sweep([*command, "{n}"], {"n": [1, 2]}, checkpoint="auto", cpus="100m")
+        self.fails("job_failed", sweep.wait)
+        repaired = sweep.rerun(failed=True, env={"FIX": 1})
+        repaired.wait()
+        best = repaired.best("loss")
+        self.assertEqual((repaired.id, best.parameters), (sweep.id, {"n": 1}))
+        for fork in (True, "1.1"):
+            branch = best.job.resume([*command, "{n}7"], fork=fork)
+            branch.wait()
+            self.assertEqual(list(branch.logs())[-3:], ["1", "17", "starling-metrics: loss=17"])
 
     def test_mistaken_sweeps_are_refused(self):
         grids = [{}, {"n": []}, {"n": "ab"}, {"n": 1}, {"m": [1]}, {"n": range(10**12)}, {"n": ["x" * 40_000]}]

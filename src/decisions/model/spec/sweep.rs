@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use starling_base::CompactCollect;
 
+use super::reserved::Environment;
 use super::{JobSpec, Run};
 
 /// The most parameters of one sweep.
@@ -46,7 +47,7 @@ pub enum Sweep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Axis {
-    /// These values.
+    /// A list of values.
     Values(Vec<String>),
     /// The whole numbers from the first to the second, both included.
     Range(i32, i32),
@@ -129,7 +130,7 @@ pub fn parameters(spec: &JobSpec) -> Parameters {
 }
 
 fn generated(spec: &JobSpec) -> Option<Parameters> {
-    let index = spec.env.get("STARLING_ARRAY_INDEX")?.parse().ok()?;
+    let index = spec.env.variable("STARLING_ARRAY_INDEX")?.parse().ok()?;
     let text = match &spec.run {
         Run::Script(script) => script,
         Run::Argv(words) => words.last()?,

@@ -16,9 +16,13 @@ pub(crate) fn extend(command: clap::Command, add: fn(clap::Command) -> clap::Com
     add(command).about(about)
 }
 
-/// The help of `--sweep`, for `run` and `submit`.
-pub(super) const SWEEP_HELP: &str = "Run a trial for each value, such as lr=1e-4,3e-4 or seed=1..3, with {lr} \
-    replaced in the command; several make a grid. It also takes a job file's `sweep` as JSON (repeatable)";
+/// `--sweep`, for `run` and `submit`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct SweepFlag {
+    /// Run a trial for each value, such as lr=1e-4,3e-4 or seed=1..3, which replaces {lr} in the command; several make a grid. It also takes a job file's `sweep` as JSON (repeatable)
+    #[arg(long, value_name = "NAME=VALUES")]
+    pub sweep: Vec<String>,
+}
 
 /// The flags of `starling run` that [`RunArgs`] has no field for.
 #[derive(Debug, Args)]
@@ -96,8 +100,7 @@ impl RunFlags {
 
     /// Adds `--sweep`, which `shell` does not have.
     pub fn add_sweep(run: clap::Command) -> clap::Command {
-        let flag = clap::Arg::new("sweep").long("sweep").value_name("NAME=VALUES").action(ArgAction::Append);
-        run.arg(flag.help(SWEEP_HELP))
+        extend(run, SweepFlag::augment_args)
     }
 
     /// Reads the matches of a command that went through [`Self::add_to`].

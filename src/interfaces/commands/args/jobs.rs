@@ -24,8 +24,8 @@ pub struct SubmitArgs {
     /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
-    #[arg(long, value_name = "NAME=VALUES", help = super::job_flags::SWEEP_HELP)]
-    pub sweep: Vec<String>,
+    #[command(flatten)]
+    pub(crate) trials: super::job_flags::SweepFlag,
     /// The tenant that the job is charged to, overriding the file
     #[arg(long)]
     pub tenant: Option<String>,

@@ -24,9 +24,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// A listed job and its results.
 struct Row {
-    listed: JobDetails,
-    /// The last of the jobs that continue it, which stands for it in its array.
-    successor: Option<JobDetails>,
+    job: JobDetails,
     /// The last value of each metric, if they could be read.
     metrics: Option<BTreeMap<String, f64>>,
     /// Why some may be missing.
@@ -41,12 +39,8 @@ enum SortKey<'a> {
 }
 
 impl Row {
-    fn job(&self) -> &JobDetails {
-        self.successor.as_ref().unwrap_or(&self.listed)
-    }
-
     fn index(&self) -> Option<u32> {
-        self.listed.array_of.as_ref().map(|of| of.index)
+        self.job.array_of.as_ref().map(|of| of.index)
     }
 
     fn metric(&self, name: &str) -> Option<f64> {
@@ -54,7 +48,7 @@ impl Row {
     }
 
     fn sort_key(&self, name: &str) -> Option<SortKey<'_>> {
-        let Some(text) = self.job().parameters.get(name) else {
+        let Some(text) = self.job.parameters.get(name) else {
             return self.metric(name).map(SortKey::Number);
         };
         let number = text.parse().ok().filter(|number: &f64| !number.is_nan());
@@ -84,12 +78,11 @@ pub async fn compare(
     if args.sort.is_some() {
         read_all_pages(ctx, path, list).await?;
     }
-    let row = |listed| Row { listed, successor: None, metrics: None, problem: None };
-    let rows = list.jobs.iter().cloned().map(row).collect();
-    let mut comparison = Comparison { rows, is_array: args.array.is_some(), is_sorted: false };
-    if comparison.is_array {
-        comparison.find_successors(ctx).await;
+    if args.array.is_some() {
+        follow_resumed(ctx, &mut list.jobs).await;
     }
+    let rows = list.jobs.iter().map(|job| Row { job: job.clone(), metrics: None, problem: None }).collect();
+    let mut comparison = Comparison { rows, is_array: args.array.is_some(), is_sorted: false };
     let Some(key) = &args.sort else {
         comparison.read_metrics(ctx).await;
         return Ok(comparison);
@@ -106,7 +99,7 @@ pub async fn compare(
     if is_parameter {
         comparison.read_metrics(ctx).await;
     }
-    list.jobs = comparison.rows.iter().map(|row| row.listed.clone()).collect();
+    list.jobs = comparison.rows.iter().map(|row| row.job.clone()).collect();
     Ok(comparison)
 }
 
@@ -126,36 +119,42 @@ async fn read_all_pages(ctx: &CommandContext, path: &str, list: &mut JobDetailsL
     Ok(())
 }
 
-impl Comparison {
-    async fn find_successors(&mut self, ctx: &CommandContext) {
-        let mut resumed: Vec<&mut Row> =
-            self.rows.iter_mut().filter(|row| row.listed.resumed_as.is_some()).collect();
-        for batch in resumed.chunks_mut(ASKED_AT_ONCE) {
-            let mut requests = JoinSet::new();
-            for (position, row) in batch.iter().enumerate() {
-                let ctx = ctx.clone();
-                let job = row.listed.clone();
-                requests.spawn(async move { (position, names::follow(&ctx, job).await.ok()) });
-            }
-            for (position, successor) in requests.join_all().await {
-                if successor.is_none() {
-                    let id = batch[position].listed.id.short();
-                    say!("starling: warning: the job that continues {id} could not be read");
-                }
-                batch[position].successor = successor.filter(|job| job.id != batch[position].listed.id);
+/// Replaces each resumed job of an array by the one that stands for it. A newer peer has done so already, unless it ran
+/// out of time.
+async fn follow_resumed(ctx: &CommandContext, jobs: &mut [JobDetails]) {
+    let mut resumed: Vec<&mut JobDetails> = jobs.iter_mut().filter(|job| job.resumed_as.is_some()).collect();
+    for batch in resumed.chunks_mut(ASKED_AT_ONCE) {
+        let mut requests = JoinSet::new();
+        for (position, job) in batch.iter().enumerate() {
+            let ctx = ctx.clone();
+            let job = JobDetails::clone(job);
+            requests.spawn(async move { (position, names::follow(&ctx, job).await.ok()) });
+        }
+        for (position, answer) in requests.join_all().await {
+            let job = &mut *batch[position];
+            let Some(mut successor) = answer else {
+                say!("starling: warning: the job that continues {} could not be read", job.id.short());
+                continue;
+            };
+            if successor.id != job.id {
+                successor.array_of = job.array_of.take();
+                successor.replaces = Some(job.id);
+                *job = successor;
             }
         }
     }
+}
 
+impl Comparison {
     async fn read_metrics(&mut self, ctx: &CommandContext) {
         let cluster =
-            |row: &Row| Some(row.job().attempts.iter().rfind(|a| a.started_at_ms.is_some())?.cluster.clone());
+            |row: &Row| Some(row.job.attempts.iter().rfind(|a| a.started_at_ms.is_some())?.cluster.clone());
         let mut started: Vec<&mut Row> = Vec::new();
         for row in &mut self.rows {
-            let recorded = &row.job().metrics;
+            let recorded = &row.job.metrics;
             row.metrics = (!recorded.is_empty()).then(|| recorded.0.clone());
             // The record has an ended job's last values. Only its cluster has the newest of a job that runs.
-            let is_final = row.job().done && row.metrics.is_some();
+            let is_final = row.job.done && row.metrics.is_some();
             if !is_final && cluster(row).is_some() {
                 started.push(row);
             }
@@ -169,7 +168,7 @@ impl Comparison {
                     continue;
                 }
                 let ctx = ctx.clone();
-                let path = format!("/v1/jobs/{}/samples", row.job().id);
+                let path = format!("/v1/jobs/{}/samples", row.job.id);
                 requests.spawn(async move {
                     let request = ctx.client.get::<SamplesWithNotices>(&path);
                     (position, tokio::time::timeout(ANSWER_WITHIN, request).await)
@@ -203,14 +202,14 @@ impl Comparison {
             if let Some(problem) = &row.problem
                 && row.metrics.as_ref().is_some_and(|own| own.len() < expected)
             {
-                let job = row.index().map_or_else(|| row.listed.id.short(), |index| format!("index {index}"));
+                let job = row.index().map_or_else(|| row.job.id.short(), |index| format!("index {index}"));
                 say!("starling: warning: {job}: {}", plain(problem));
             }
         }
     }
 
     fn parameter_names(&self) -> BTreeSet<&str> {
-        self.rows.iter().flat_map(|row| row.job().parameters.keys()).map(String::as_str).compact_collect()
+        self.rows.iter().flat_map(|row| row.job.parameters.keys()).map(String::as_str).compact_collect()
     }
 
     fn metric_names(&self) -> BTreeSet<&str> {
@@ -250,8 +249,7 @@ impl Comparison {
     ) -> Option<String> {
         let parameters = self.parameter_names();
         let metrics = self.metric_names();
-        if parameters.is_empty() && metrics.is_empty() && self.rows.iter().all(|row| row.successor.is_none())
-        {
+        if parameters.is_empty() && metrics.is_empty() {
             return None;
         }
         let titles: Vec<String> = parameters.iter().chain(&metrics).map(|name| fit(name, 24)).collect();
@@ -268,7 +266,7 @@ impl Comparison {
         }
         let dash = || "-".to_owned();
         for row in rows {
-            let job = row.job();
+            let job = &row.job;
             let mut cells = if self.is_array {
                 vec![row.index().map_or_else(dash, |index| index.to_string()), job.id.short()]
             } else {
@@ -288,21 +286,11 @@ impl Comparison {
         Some(table.render())
     }
 
-    /// Adds `metrics` to each job of the list's document, and the `successor` that stands for it.
+    /// Gives each job of the list's document the metrics that were read.
     pub fn add_to(&self, document: &mut Value) {
         for (position, row) in self.rows.iter().enumerate() {
-            let job = &mut document["jobs"][position];
             if let Some(metrics) = &row.metrics {
-                job["metrics"] = json!(metrics);
-            }
-            if let Some(successor) = &row.successor {
-                // The listed job's own metrics are outdated.
-                if let Some(fields) = job.as_object_mut()
-                    && row.metrics.is_none()
-                {
-                    fields.remove("metrics");
-                }
-                job["successor"] = json!({ "id": successor.id, "state": successor.state });
+                document["jobs"][position]["metrics"] = json!(metrics);
             }
         }
     }

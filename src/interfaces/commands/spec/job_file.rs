@@ -42,7 +42,7 @@ pub async fn load(ctx: &CommandContext, file: &Path, args: &SubmitArgs) -> Resul
     }
     let mut draft = complete_from_mesh(ctx, converted?, args.dry_run).await?;
     draft.no_upload = args.no_upload;
-    draft.document = super::sweep_flag::apply(draft.document, &args.sweep)?;
+    draft.document = super::sweep_flag::apply(draft.document, &args.trials.sweep)?;
     // The scripts of other formats are wrapped in generated ones.
     if matches!(format, Format::Job | Format::Sbatch) {
         for warning in shell_script::warnings(&draft.document) {

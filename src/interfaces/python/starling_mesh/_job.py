@@ -88,7 +88,12 @@ def submit(
         if options.get(name):
             hint = "use the job's wait() or logs(follow=True), and the command line for a dry run"
             raise StarlingError("usage", f"{name} is not a keyword here", hint)
-    return str(command.ask(verb, *flags(**options), "--", *words, stdin=stdin)[0]["id"])
+    document, _ = command.ask(verb, *flags(**options), "--", *words, stdin=stdin)
+    if refused := document.get("refused"):
+        message = f"{len(refused)} of the failed jobs of array {document['id']} could not be replaced"
+        details = [f"{job['index']}: {job['message']}" for job in refused]
+        raise IncompleteResult("incomplete_result", message, "the others were submitted", details, document)
+    return str(document["id"])
 
 
 class Job(HasId):
@@ -183,15 +188,23 @@ class Job(HasId):
         """Asks the job to stop. It does nothing to one that has ended."""
         self._command.ask("cancel", "--", self._id_to_change())
 
-    def resume(self, command: str | Sequence[Value] = (), **options: Option) -> Job:
+    def resume(self, command: str | Sequence[Value] = (), *, fork: bool | str = False, **options: Option) -> Job:
         """Continues an ended job from its checkpoint or outputs, and returns the new job.
 
-        It takes a command and keywords as `Client.run` does. What is left out stays as it was.
+        It takes a command and keywords as `Client.run` does. What is left out stays as it was. With `fork`, which may
+        name a checkpoint such as "1.3", this job stays as it is and may still run. An array continues its failed jobs.
         """
-        words = [self._id_to_change(), *command_words(command)]
-        return Job(self._command, submit(self._command, "resume", options, words))
+        id = self._id_to_change() + (f"@{fork}" if isinstance(fork, str) else "")
+        words = [id, *command_words(command)]
+        return self._successor(submit(self._command, "resume", {**options, "fork": fork not in (False, None)}, words))
 
     def rerun(self, command: str | Sequence[Value] = (), **options: Option) -> Job:
-        """Runs the job again from the beginning, and returns the new job. It takes what `resume` takes."""
+        """Runs the job again from the beginning, with the same code and inputs, and returns the new job.
+
+        It takes a command and keywords as `resume` does. With `failed=True`, an array repeats only its failed jobs.
+        """
         words = [self._id_to_change(), *command_words(command)]
-        return Job(self._command, submit(self._command, "rerun", options, words))
+        return self._successor(submit(self._command, "rerun", options, words))
+
+    def _successor(self, id: str) -> Job:
+        return Job(self._command, id)

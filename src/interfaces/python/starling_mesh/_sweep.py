@@ -66,9 +66,12 @@ class Sweep(Job):
         errors: dict[str | None, StarlingError] = {}
         for index, planned in self._planned.items():
             entry = listed.get(index, {"id": f"{self.id}.{index}", "state": "absent"})
-            parameters = planned or entry.get("parameters", {})
             while entry.get("resumed_as"):
                 entry = Job(self._command, entry["resumed_as"]).status().document
+            # A trial may have been run again with another value.
+            texts = entry.get("parameters", {})
+            changed = {name: texts[name] for name in planned if name in texts and texts[name] != str(planned[name])}
+            parameters = {**planned, **changed} or texts
             job = Job(self._command, entry["id"])
             ran = [attempt["cluster"] for attempt in entry.get("attempts", ()) if attempt.get("started_at_ms")]
             # The list leaves out the metrics that it could not read in time.
@@ -104,6 +107,11 @@ class Sweep(Job):
             message = f"the comparison leaves out {len(left_out)} of {len(self._planned)} trials: {named}"
             warnings.warn(f"{message}; see `starling jobs --array {self.id}`", TrialWarning, stacklevel=2)
         return (max if highest else min)(trials, key=lambda trial: trial.metrics[metric])
+
+    def _successor(self, id: str) -> Sweep:
+        sweep = Sweep(self._command, id)
+        sweep._planned = self._planned
+        return sweep
 
     def _list(self) -> dict[int, Document]:
         listed: dict[int, Document] = {}
