@@ -112,3 +112,19 @@ impl Executor {
         (usd > 0.0).then(|| (usd * 1e6).round() as u64)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_of_totals_stays_readable() {
+        let loss = r#"{"started_at_ms":7,"metrics":{"loss":{"last":"2.5e-1"}}}"#;
+        let text = format!(
+            r#"{{"metrics":{{"curves":{loss},"has_ignored":false}},"is_unread":false,"cost":{{"total":9}}}}"#
+        );
+        let totals: Totals = serde_json::from_str(&text).unwrap();
+        assert_eq!((totals.cost, totals.metrics.is_empty()), (Some(Cost::Total(9)), false));
+        assert_eq!(serde_json::to_string(&totals).unwrap(), text);
+    }
+}

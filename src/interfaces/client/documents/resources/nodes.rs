@@ -105,8 +105,8 @@ pub struct MetricHistory {
     pub at_ms: Vec<u64>,
     /// The newest value of the metric `step` then, or null.
     pub steps: Vec<Option<u64>>,
-    /// The values.
-    pub values: Vec<f32>,
+    /// The values, to about seven significant digits.
+    pub values: Vec<f64>,
 }
 
 impl MetricHistory {
@@ -118,7 +118,8 @@ impl MetricHistory {
                 let history = histories.entry(name.clone()).or_default();
                 history.at_ms.push(all.started_at_ms.saturating_add(report.after_ms));
                 history.steps.push(report.step);
-                history.values.push(report.value);
+                // Widening the number itself would turn 0.1 into 0.10000000149011612.
+                history.values.push(report.value.to_string().parse().unwrap_or(f64::from(report.value)));
             }
         }
         histories
