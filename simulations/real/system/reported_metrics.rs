@@ -60,3 +60,26 @@ fn an_ended_job_has_its_metrics_while_its_cluster_is_down() {
     assert_eq!(loss(&state, &id), Ok(json!([0.5, 0.25])));
     assert_eq!(get(&state, "/v1/jobs").expect("a list")["jobs"][0]["metrics"], done["metrics"]);
 }
+
+#[test]
+fn a_fork_has_the_curve_of_its_parent_up_to_its_checkpoint() {
+    let mut mesh = Mesh::three();
+    let state = mesh.state("alpha").to_owned();
+    let script = r#"n=$(cat $CHECKPOINT_PATH/step 2>/dev/null || echo 0)
+        if [ $n != 0 ]; then echo "starling-metrics: step=9 loss=0.1"; exit; fi
+        for n in 1 2; do
+            echo "starling-metrics: step=$n loss=$n.5"
+            echo $n >$CHECKPOINT_PATH/step; "$STARLING_BIN" checkpoint commit --wait
+        done
+        echo "the parent stays"; exec sleep 600"#;
+    let keys = "placement: {clusters: [gamma]}\ncheckpoint: auto";
+    let id = submit(&state, &format!("{keys}\nrun: {}", Value::from(script)));
+    said(&state, &id, "the parent stays");
+    let forked = cli(&state, &["--json", "resume", &format!("{id}@1.1"), "--fork", "--cluster", "beta"]);
+    let fork = forked.ok().json()["id"].as_str().expect("an id").to_owned();
+    succeeded(&state, &fork);
+    assert_eq!(loss(&state, &fork), Ok(json!([1.5, 0.1])));
+    mesh.peer_mut("gamma").kill();
+    kill_attempts(mesh.state("gamma"));
+    assert_eq!(loss(&state, &fork), Ok(json!([1.5, 0.1])));
+}
