@@ -20,7 +20,11 @@ pub(super) fn is_alive(api: &Api, attempt: &AttemptSummary) -> bool {
 }
 
 /// The samples of one attempt, if its cluster is alive and answers at once.
-pub async fn promptly(api: &Api, record: &JobRecord, attempt: &AttemptSummary) -> Option<SamplesWithNotices> {
+pub(super) async fn promptly(
+    api: &Api,
+    record: &JobRecord,
+    attempt: &AttemptSummary,
+) -> Option<SamplesWithNotices> {
     if !is_alive(api, attempt) {
         return None;
     }

@@ -11,8 +11,7 @@ use starling_model::record::measured::metrics;
 use starling_model::{AttemptSummary, JobRecord, Outcome};
 use starling_protocol::api::AttemptKey;
 
-pub use super::attempt_samples::promptly;
-use super::attempt_samples::{here, is_alive, of};
+use super::attempt_samples::{here, is_alive, of, promptly};
 use super::curves::{Source, Stretch, earlier, joined};
 use crate::api::record::resolve;
 use crate::api::request::input::{PathSegment, Q};
@@ -114,11 +113,6 @@ pub async fn of_job(api: &Api, record: &JobRecord) -> JobSamples {
     stretches.reverse();
     stretches.push(stretch);
     JobSamples { newest, stretches }
-}
-
-/// The answer of `GET /v1/jobs/{id}/samples`, if it is known at once.
-pub async fn newest(api: &Api, record: &JobRecord) -> Option<SamplesWithNotices> {
-    of_job(api, record).await.newest
 }
 
 /// The job's metrics as those of one run, with the last values of `GET /v1/jobs/{id}/samples`. None if the samples of
