@@ -150,7 +150,7 @@ async fn of_trials(
                 return Ok(Choice::Later(format!("has no result yet for its index {index}")));
             }
             Some(job)
-                if job.state == JobState::Succeeded && status_for_reader(job) == ResultStatus::Complete =>
+                if job.state == JobState::Succeeded && status_for_reader(&job) == ResultStatus::Complete =>
             {
                 succeeded.push((index, job));
             }
