@@ -47,8 +47,8 @@ pub fn six_allocations_at_two_busy_sites_give_the_result_of_one_run(ground: &mut
         let shown = cli(state, &["job", &id]).out;
         if shown.contains("its next attempt waits at east, west") { Ok(()) } else { Err(shown) }
     });
-    // One changeover loses the peer that the job leaves, and a later one the other peer.
-    for (epoch, kills_source) in [(2, true), (4, false)] {
+    // A peer is killed during each of the first stops: that of the attempt, or the other one.
+    for (epoch, kills_source) in [(1, true), (2, false), (3, false), (4, true)] {
         let mark = sites[0].folder.join(format!("stopping-{epoch}"));
         let source = until_within(Duration::from_secs(400), "the attempt is stopping", || {
             fs::read_to_string(&mark)
@@ -71,7 +71,7 @@ pub fn six_allocations_at_two_busy_sites_give_the_result_of_one_run(ground: &mut
     let each_once = Vec::from_iter((1..=STEPS).map(|step| step.to_string())).join(" ");
     assert_eq!(sites[0].wrote("steps", "1"), each_once);
     let clusters = of_attempts(&done, "cluster");
-    assert!(clusters.len() >= 6 && stops(&done).iter().any(|why| why == "moved"), "{done:#}");
+    assert!(clusters.len() >= 6 && stops(&done).iter().take(4).any(|why| why == "moved"), "{done:#}");
     for site in &sites {
         assert!(clusters.iter().any(|name| name == site.peer.name), "{clusters:?}");
         own_jobs(site, 0);
