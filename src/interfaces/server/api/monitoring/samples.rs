@@ -119,9 +119,10 @@ pub async fn of_job(api: &Api, record: &JobRecord) -> JobSamples {
 /// its newest attempt are not known.
 pub async fn whole(api: &Api, record: &JobRecord) -> Option<Samples> {
     let JobSamples { newest, stretches } = of_job(api, record).await;
-    let known = newest?.sampled.samples.unwrap_or_default().metrics;
+    let known = newest?.sampled.samples.unwrap_or_default();
     let mut whole = joined(&stretches);
-    whole.metrics.retain(|name, _| known.contains_key(name));
+    whole.metrics.retain(|name, _| known.metrics.contains_key(name));
+    whole.ignored = known.ignored;
     Some(whole)
 }
 
