@@ -160,6 +160,12 @@ class PackageTests(unittest.TestCase):
         self.addCleanup(old.cancel)
         self.assertEqual(self.mesh.sweep(["echo", "{n}"], {"n": [7]}, hold=True, key="old").id, old.id)
 
+    def test_braces_in_an_option_stay_if_the_command_has_every_parameter(self):
+        with self.assertWarnsRegex(UserWarning, "only in its command"):
+            sweep = self.mesh.sweep(["sh", "-c", "echo {n} $FORMAT"], {"n": [1]}, env={"FORMAT": "{n}"}, cpus="100m")
+        sweep.wait()
+        self.assertEqual(list(sweep.trials()[0].job.logs()), ["1 {n}"])
+
     def test_a_job_stands_for_its_id(self):
         first = self.mesh.run("echo made >file", output="file", cpus="100m")
         read = 'cat "$STARLING_DATA/file"'

@@ -201,12 +201,14 @@ def submit_sweep(
 
     markers = ["{" + name + "}" for name in trials[0]]
     in_options = [marker for marker in markers if any(marker in flag for flag in flags(**options))]
-    if len(key) <= SCRIPT_BYTES_MAX and not needs_script(words, axes):
+    is_only_in_options = any(marker not in " ".join(words) for marker in in_options)
+    # Earlier releases took a command that has every parameter, and left the braces in its options as they were.
+    keeps_braces = bool(in_options) and not is_only_in_options
+    if len(key) <= SCRIPT_BYTES_MAX and not needs_script(words, axes) and not keeps_braces:
         try:
             return run(words, sweep=key, array=limit)
         except StarlingError as error:
             # A script can fill only the command.
-            is_only_in_options = any(marker not in " ".join(words) for marker in in_options)
             if error.code not in REFUSALS or is_only_in_options:
                 raise
     named, nameless = scripts(words, axes)
