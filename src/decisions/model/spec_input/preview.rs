@@ -54,7 +54,10 @@ impl Preview {
                 node.value = Value::Null;
             }
         }
-        for (_, node) in pairs.iter_mut().filter(|(key, _)| key != "secrets") {
+        for (key, node) in pairs.iter_mut().filter(|(key, _)| key != "secrets") {
+            if key == "sweep" {
+                redacted |= redact_parameters(node, "");
+            }
             redacted |= redact_tree(node, &values);
         }
         // No job file may have the key `redacted`, so a job cannot run with the placeholder by mistake.
@@ -139,6 +142,25 @@ fn redact_tree(node: &mut Node, known: &[String]) -> bool {
             }
         }
         _ => {}
+    }
+    changed
+}
+
+/// Redacts the values of a sweep's parameters whose names are those of credentials.
+fn redact_parameters(node: &mut Node, name: &str) -> bool {
+    let mut changed = false;
+    match &mut node.value {
+        Value::Map(pairs) => {
+            for (name, values) in pairs {
+                changed |= redact_parameters(values, name);
+            }
+        }
+        Value::List(items) => {
+            for item in items {
+                changed |= redact_parameters(item, name);
+            }
+        }
+        _ => changed = redact_named(node, name, &[]),
     }
     changed
 }
@@ -337,6 +359,14 @@ mod tests {
             yaml,
             "name: x\nresources:\n  gpu: [H100]\nenv:\n  A: \"b c\"\nworkdir: src\nrun: |\n  a\n  b\n"
         );
+    }
+
+    #[test]
+    fn a_sweep_over_credentials_shows_none() {
+        for sweep in ["{API_KEY: [opensesame], lr: [0.125]}", "[{API_KEY: opensesame, lr: 0.125}]"] {
+            let yaml = preview(&format!("sweep: {sweep}\nrun: x {{API_KEY}} {{lr}}")).yaml;
+            assert!(!yaml.contains("opensesame") && yaml.contains("0.125"), "{yaml}");
+        }
     }
 
     #[test]
