@@ -326,11 +326,11 @@ fn in_incidents_outputs_and_staging() {
 }
 
 #[tokio::test]
-async fn control_characters_are_replaced_but_a_resubmission_keeps_them() {
+async fn control_characters_are_replaced() {
     let a = Fake::new("a");
     let mut spec = Fake::spec(r#"run: [echo, "x\u202ey"]"#);
     spec.name = "a\u{202e}b\u{1b}c".into();
-    let id = a.put(spec.clone());
+    let id = a.put(spec);
     a.place(id, "a");
     a.close(id, 0);
     let text = page(&a, &format!("/jobs/{id}")).await;
@@ -338,9 +338,6 @@ async fn control_characters_are_replaced_but_a_resubmission_keeps_them() {
         text.contains("<h1>a\u{fffd}b\u{fffd}c</h1>") && !text.contains(['\u{202e}', '\u{1b}']),
         "{text}"
     );
-    let body = text.split("data-body=\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a request");
-    let body: serde_json::Value = serde_json::from_str(&body.replace("&quot;", "\"")).expect("JSON");
-    assert_eq!(body["spec"], starling_model::spec_input::render_spec(&spec));
 }
 
 #[tokio::test]

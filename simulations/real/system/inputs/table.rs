@@ -113,8 +113,7 @@ const OTHER_KEYS: &str = "
     kind name tenant priority resources nodes run env setup outputs communication max_runtime on_time_limit stall_timeout
     stop_when_idle retries on_lost_contact placement preemptible warn hold start_after start_by shm_size min_driver min_cuda
     entry_point job_id task_type communication_mode gpu max_runtime_seconds traffic after connect slurm ends_with notify
-    sweep keep_queuing
-    sweep keep_home
+    sweep keep_queuing keep_home
     data.uri data.size data.stage dataset.uri dataset.size dataset.stage code.tree code.files code.bytes
     mounts.at mounts.upload mounts.data mounts.file mounts.folder mounts.copy
     groups.name groups.nodes groups.resources groups.run groups.env
