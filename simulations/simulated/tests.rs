@@ -138,6 +138,17 @@ fn jobs_that_keep_queuing_hold_under_every_fault() {
     assert!(continued >= 3, "{continued}");
 }
 
+#[test]
+fn turns_and_caps_hold_under_every_fault() {
+    let mut met = 0;
+    for (seed, other) in (1..).zip([Limited, Busy, Groups, Shares, Arrays, Services]) {
+        let outcome = run(seed, &with([Turns, Caps, other]));
+        holds(&outcome);
+        met += usize::from(outcome.used.has(Turns) && outcome.used.has(Caps));
+    }
+    assert!(met >= 3, "{met}");
+}
+
 /// A limited tenant: what runs of it anywhere, as the machines saw it, never passes the limit.
 #[test]
 fn a_tenants_limit_holds_under_every_fault() {

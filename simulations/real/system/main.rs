@@ -93,6 +93,7 @@ mod strangers;
 mod submitted_code;
 mod surroundings;
 mod sweeps;
+mod teams;
 mod three_peers;
 mod trace;
 mod training_commands;

@@ -222,7 +222,7 @@ impl World {
     }
 
     /// A peer with another disk knows nothing of earlier allocations, which then end by themselves.
-    fn has_first_disk(&self, i: usize) -> bool {
+    pub(super) fn has_first_disk(&self, i: usize) -> bool {
         self.machines[i].replaced_at.is_none() && !self.faults.contains_key("roll-back")
     }
 

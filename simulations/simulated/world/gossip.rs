@@ -99,6 +99,7 @@ impl World {
                     report.build = soft.build.as_deref().cloned();
                 }
                 report.contact.clone_from(&soft.contact);
+                self.label_caps(i, report);
                 report.health = Some(HealthReport { disk_full: soft.disk_full, ..HealthReport::default() });
                 (report.store, report.heard_at) = (other.store, m.clock(at));
                 shared

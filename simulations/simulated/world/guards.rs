@@ -166,6 +166,7 @@ impl World {
             return self.report_end(i, key);
         }
         self.check_start(i, key, running.milli);
+        self.check_cap(i, &start);
         if !self.can_read(i, &start.spec) {
             self.violation(format!("U1: {key} starts at the older peer {i}"));
         }

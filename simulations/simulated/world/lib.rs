@@ -41,6 +41,7 @@ mod scenario;
 mod services;
 mod shapes;
 mod small_logs;
+mod teams;
 mod upgrade;
 mod users;
 mod versions;
@@ -202,6 +203,7 @@ pub struct World {
     faults: BTreeMap<&'static str, u64>,
     healed: bool,
     healed_at: Instant,
+    caps_raised: bool,
     settled: Option<Span>,
     reading_since: Option<Instant>,
     /// The most work that one step of a core has done.
@@ -279,6 +281,7 @@ impl World {
             faults: BTreeMap::new(),
             healed: false,
             healed_at: Instant(0),
+            caps_raised: false,
             settled: None,
             reading_since: None,
             step_work: 0,
@@ -320,6 +323,7 @@ impl World {
         }
         self.employ_users();
         self.employ_reservers();
+        self.employ_team();
         self.unleash();
         self.plan_hangs();
         self.at(self.scenario.chaos_for, Event::HealAll);

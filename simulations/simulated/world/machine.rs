@@ -234,6 +234,7 @@ impl World {
                 self.note(|w| format!("{} boots, store {}", w.machines[i].name, w.machines[i].store));
                 self.boot_trees(i);
                 self.outputs(i, out);
+                self.tell_caps(i);
                 self.boot_site(i);
                 self.boot_pool(i);
                 self.adopt(i);

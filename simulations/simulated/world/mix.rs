@@ -31,10 +31,12 @@ pub enum Form {
     Hangs,
     Later,
     Queuing,
+    Turns,
+    Caps,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 26] = [
+const CHANCES: [(Form, f64); 28] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -63,6 +65,8 @@ const CHANCES: [(Form, f64); 26] = [
     // It mostly adds waiting time, so it has seeds of its own.
     (Form::Later, 0.0),
     (Form::Queuing, 0.15),
+    (Form::Turns, 0.25),
+    (Form::Caps, 0.2),
 ];
 
 impl Form {

@@ -465,6 +465,8 @@ impl Scenario {
             + if self.mix.has(Form::Later) { super::batches::DELAY_MAX + turn.scale(2 * self.jobs as u64, 1) } else { Span::ZERO }
             // An attempt may run to its limit, and a changeover may be called off.
             + if self.mix.has(Form::Queuing) { super::keep_queuing::LIMIT_MAX + Span::secs(30) } else { Span::ZERO }
+            // A cap may let jobs run only one after another, and a large one only once it has been raised.
+            + if self.mix.has(Form::Caps) { super::teams::RAISED_AFTER + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
             // An array is several jobs.
             + if self.mix.has(Form::Arrays) { self.work_max.scale(2 * rounds, 1) + turn.scale(turns, 1) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.

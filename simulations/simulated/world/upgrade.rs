@@ -17,8 +17,9 @@ use super::releases::{RELEASES, Release};
 use super::{Bug, Event, Form, World};
 
 /// The feature that a peer needs for each named message. A released peer would silently ignore a name that it lacks.
-const NAMED_MESSAGES: [(&str, Feature); 14] = [
+const NAMED_MESSAGES: [(&str, Feature); 15] = [
     ("quota-turn", Feature::QuotaTurns),
+    ("submitter-turn", Feature::Turns),
     ("erase", Feature::Retention),
     ("search", Feature::Search),
     ("wanted", Feature::Adoption),

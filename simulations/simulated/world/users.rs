@@ -40,6 +40,8 @@ pub enum Act {
     TendFiles,
     TendCheckpoints,
     TendService,
+    /// Operators let submitters take turns, and raise caps.
+    TendTeam,
 }
 
 /// A job as its users know it.
@@ -168,6 +170,7 @@ impl World {
             Act::Limit => self.limit(),
             Act::Tidy(n, has_ended) => self.keep_or_delete(n, has_ended),
             Act::TendService => self.tend_service(),
+            Act::TendTeam => self.tend_team(),
             Act::Operate => self.operate(),
             Act::TendFiles => self.tend_files(),
             Act::TendCheckpoints => self.tend_checkpoints(),
@@ -309,6 +312,7 @@ impl World {
             if super::scenario::is_sweep(self.scenario.seed) {
                 spec.resources.memory = starling_base::Bytes::gib(1 + n as u64 % 500);
             }
+            self.join_team(&mut spec, n);
             self.users.jobs[n].spec = Some(spec.clone());
             return self.ask(i, n, Ask::Submit, ClientRequest::Submit { spec, key: None }, false);
         }
@@ -336,6 +340,7 @@ impl World {
                 (1, GpuShare::from_milli(250 * (1 + shape.below(3))));
         }
         self.urgency(&mut spec, n);
+        self.join_team(&mut spec, n);
         self.reserving_shape(&mut spec, &mut shape);
         let uploaded = self.upload(i, &mut spec, &mut shape);
         self.read_datasets(&mut spec, &mut shape);

@@ -73,6 +73,8 @@ pub(crate) enum Effect {
     DriveAt(JobId, Instant),
     /// The coordinator must reconcile its waiting jobs, because a tenant's limits have changed.
     LimitsChanged,
+    /// The catalog may have news of the tenants whose submitters take turns.
+    TurnsChanged,
     /// This cluster may begin to offer capacity.
     ClusterOpened,
     /// This cluster's report is out of date.

@@ -10,11 +10,12 @@
 //! - An attempt's end is on disk before its capacity is freed.
 //!
 //! This file holds the state, [`Executor`], and recovers it after a restart. The submodules add its methods by subject,
-//! and each imports only those before it: `requests`, `files`, `attempts`, `quotas`, `queues`, `resources`, `moves`,
-//! `queuing`, `relocation` and `scheduling`. A job arrives in `scheduling/queue.rs` and starts in
+//! and each imports only those before it: `requests`, `files`, `attempts`, `quotas`, `turns`, `queues`, `caps`,
+//! `resources`, `moves`, `queuing`, `relocation` and `scheduling`. A job arrives in `scheduling/queue.rs` and starts in
 //! `attempts/admission.rs`.
 
 mod attempts;
+mod caps;
 mod files;
 mod moves;
 mod queues;
@@ -24,6 +25,7 @@ mod relocation;
 mod requests;
 mod resources;
 mod scheduling;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -48,6 +50,7 @@ use self::requests::lines::DormantLines;
 use self::requests::{HeldOffer, QueuedRequest};
 pub(super) use self::resources::rentals::Rentals;
 use self::scheduling::bundles::Bundles;
+pub(crate) use self::turns::SUBMITTER_TURN;
 use crate::completion::Purpose;
 use crate::context::{Context, Effect, Timer};
 use crate::files::code_sources;
@@ -108,6 +111,9 @@ pub(crate) struct Executor {
     room: crate::quotas::Room,
     /// When the tenants' usage was last saved.
     usage_at: Instant,
+    turns: turns::Turns,
+    /// The operator's caps on tenants.
+    caps: starling_model::report::caps::TenantCaps,
 
     // Queue positions.
     /// When queue positions were last computed, and the scheduler's change count then.

@@ -16,8 +16,7 @@ use crate::jobs::search::{SEARCH, Search};
 use starling_base::{Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::report::View;
 use starling_protocol::api::{
-    AttemptKey, CoreConfig, DiskImage, Flash, Input, InspectReport, Look, NodeShare, Now, Output, Table,
-    Write,
+    AttemptKey, CoreConfig, DiskImage, Flash, Input, NodeShare, Now, Output, Table, Write,
 };
 use starling_protocol::data::DataEvent;
 use starling_protocol::message::{Message, Prospects, RecordKey, Terms};
@@ -197,6 +196,7 @@ impl Peer {
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
             Input::Data(DataEvent::NewFiles(key)) => self.parts.executor.on_new_files(key),
             Input::Data(DataEvent::LimitStop(key, at)) => self.parts.executor.on_limit_stop(key, at),
+            Input::Data(DataEvent::TenantCaps(caps)) => self.parts.executor.on_caps(caps),
             Input::Data(DataEvent::UsageAtStart(state)) => self.parts.executor.on_usage_at_start(&state),
             Input::Data(DataEvent::WritesVolume(key)) => {
                 self.with(|parts, cx| parts.executor.on_writes_volume(cx, key))
@@ -407,6 +407,9 @@ impl Peer {
                     let Ok(message) = serde_json::from_value(body) else { return };
                     self.on_dependent(&from, message);
                 }
+                ObjectMessage::Named { name, body } if name == crate::executor::SUBMITTER_TURN => {
+                    self.parts.executor.on_turn(&self.parts.quota, from, body, self.now.mono);
+                }
                 ObjectMessage::Named { name, body } if name == WANTED => {
                     let Ok(wanted) = serde_json::from_value(body) else { return };
                     self.with(|parts, cx| parts.files.on_wanted(cx, wanted));
@@ -468,33 +471,6 @@ impl Peer {
     }
     pub(super) fn timer_in(&mut self, span: Span, timer: Timer) {
         self.timers.insert((self.now.mono + span, timer));
-    }
-
-    pub(super) fn inspect(&self, look: Look) -> InspectReport {
-        let Subsystems { executor, leases, quota, reservations, .. } = &self.parts;
-        let (records, records_live) = self.acceptor.counts();
-        let mut counters: BTreeMap<String, u64> =
-            self.counters.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
-        counters.insert("disk_confirmed".into(), u64::from(self.disk_confirmed()));
-        counters.insert("files_only_here".into(), self.parts.files.only_here() as u64);
-        counters.insert("files_orphaned".into(), self.parts.files.orphans() as u64);
-        counters.insert("jobs_dormant".into(), self.parts.coordinator.lines.dormant() as u64);
-        counters.insert("jobs_loading".into(), u64::from(self.parts.coordinator.agenda.is_loading()));
-        counters.insert("queue_passes".into(), executor.queue_passes());
-        counters.insert("records_unsettled".into(), self.parts.register.repair_sweep.unsettled() as u64);
-        counters.insert("register_in_flight".into(), self.parts.register.proposer.in_flight() as u64);
-        InspectReport {
-            attempts: executor.attempts_view(self.now.mono),
-            queue: executor.queue_view(self.members(), leases, quota, reservations, look),
-            queue_total: Some(executor.requests_count() + executor.dormant_count()),
-            queue_oldest: executor.oldest_request(self.now.mono),
-            contacts: leases.ages(self.now.mono),
-            records,
-            records_live,
-            counters,
-            commits: self.parts.register.commits,
-            lease_left: executor.lease_left(self.now.mono, leases),
-        }
     }
 
     /// Whether these inputs, all taken at `now`, and the timers that are due then, concern only single jobs.

@@ -45,7 +45,7 @@ impl Subsystems {
         now: Now,
         seed: u64,
     ) -> Result<Self, ValueError> {
-        Ok(Self {
+        let mut parts = Self {
             register: Register::recover(cfg, meta, now, seed)?,
             keys: Keys::recover(meta, now.mono)?,
             leases: Leases::recover(meta, now.mono)?,
@@ -58,6 +58,18 @@ impl Subsystems {
             objects: Objects::recover(meta, seed)?,
             array_cancels: ArrayCancels::default(),
             inquests: Inquests::recover(meta, now.mono)?,
-        })
+        };
+        parts.quota.set_taking_turns(parts.objects.taking_turns().collect());
+        parts.executor.name_submitters(&parts.quota);
+        Ok(parts)
+    }
+
+    /// Follows the catalog's word on the tenants whose submitters take turns.
+    pub fn follow_turns(&mut self) {
+        if self.quota.set_taking_turns(self.objects.taking_turns().collect()) {
+            self.executor.name_submitters(&self.quota);
+            // Each job that moves to its new line wakes the next one of its old line.
+            self.coordinator.drive_all();
+        }
     }
 }

@@ -186,6 +186,8 @@ pub enum DataEvent {
     },
     /// The backend can hold queued allocations.
     NativeQueue(crate::allocation::NativeQueue),
+    /// The operator's caps on tenants. They must arrive before anything that could lead to an offer.
+    TenantCaps(starling_model::report::caps::TenantCaps),
     /// What all jobs of a shared cluster held when this peer started, its own included. Without nodes, that is unknown.
     UsageAtStart(Box<crate::backend::ClusterState>),
     /// The pools that start no machines for now, by name.

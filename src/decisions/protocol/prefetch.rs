@@ -60,6 +60,9 @@ pub struct Needs {
     /// Whether the job keeps queuing and its present attempt still runs, so that room is held for it without an offer.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_ahead: bool,
+    /// The job's submitter, if its tenant's submitters take turns.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub submitter: Option<String>,
 }
 
 impl Needs {

@@ -10,6 +10,7 @@
 //! - `index` caches these results between decisions. `groups` places task groups using the matrix of links.
 
 pub mod affinity;
+mod caps;
 #[cfg(test)]
 mod energy_tests;
 pub mod estimate;

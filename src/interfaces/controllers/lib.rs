@@ -17,6 +17,7 @@ pub mod pool;
 pub mod quotas;
 pub mod secrets;
 pub mod services;
+pub mod turns;
 
 pub use context::Context;
 pub use error::{Code, Error, Result};

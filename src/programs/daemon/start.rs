@@ -246,7 +246,13 @@ impl Startup<'_> {
         let (mut peer, mut outputs) = Peer::recover_with(core_config, &image, records, now())?;
         drop(image);
         let usage = backends::usage_at_start(&**backend);
-        let first_inputs = [usage, draining.then_some(Input::Drain(true)), backends::nodes_out(&**backend)];
+        let caps = starling_protocol::data::DataEvent::TenantCaps(settings.extra.tenant_caps.clone());
+        let first_inputs = [
+            Some(Input::Data(caps)),
+            usage,
+            draining.then_some(Input::Drain(true)),
+            backends::nodes_out(&**backend),
+        ];
         // These are the core's first inputs, so it offers no capacity before them.
         for input in first_inputs.into_iter().flatten() {
             outputs.extend(peer.step(now(), input));

@@ -36,6 +36,11 @@ impl QueuedRequest {
         AttemptKey { job, epoch: self.claim.epoch }
     }
 
+    /// The job's submitter, if its tenant's submitters take turns.
+    pub(super) fn submitter(&self) -> Option<&str> {
+        submitter_in(&self.terms)
+    }
+
     pub(super) fn line(&self) -> Option<lines::LineKey> {
         self.terms.line.map(|line| (self.coordinator.clone(), line.id))
     }
@@ -131,6 +136,10 @@ impl Executor {
         }
         self.report_dirty = true;
     }
+}
+
+pub(super) fn submitter_in(terms: &Terms) -> Option<&str> {
+    terms.needs.as_ref()?.submitter.as_deref()
 }
 
 pub(super) fn gpus_of(claim: &Claim) -> u64 {

@@ -280,6 +280,7 @@ impl Files {
             | DataEvent::Measured(..)
             | DataEvent::NativeQueue(_)
             | DataEvent::LimitStop(..)
+            | DataEvent::TenantCaps(_)
             | DataEvent::UsageAtStart(_)
             | DataEvent::PoolTroubles(_)
             | DataEvent::LimitRaised(..)

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use starling_base::{Instant, Span};
-use starling_model::object::{NAMES_MAX, ObjectName, ObjectOrigin};
+use starling_model::object::{Kind, NAMES_MAX, ObjectName, ObjectOrigin};
+use starling_model::quotas::turns::TakesTurns;
 use starling_protocol::api::{Event, Output};
 use starling_protocol::message::RecordKey;
 use starling_protocol::objects::{Entry, NameStep, ObjectCard, Tag, Vote};
@@ -43,6 +44,13 @@ fn row_key(ObjectName { kind, name }: &ObjectName) -> Vec<u8> {
     [ROW_PREFIX, kind.as_bytes(), b"/", name.as_bytes()].concat()
 }
 
+/// Tells the rest of the core of the one kind of object that it follows.
+fn note_change(cx: &mut Context, name: &ObjectName) {
+    if name.kind == TakesTurns::KIND {
+        cx.effects.push(Effect::TurnsChanged);
+    }
+}
+
 fn first_of(kind: &str) -> ObjectName {
     ObjectName { kind: kind.into(), name: String::new() }
 }
@@ -70,11 +78,13 @@ impl Catalog {
 
     fn store(&mut self, cx: &mut Context, entry: Entry) {
         cx.write_meta(row_key(&entry.name()), Some(json(&entry)));
+        note_change(cx, &entry.name());
         self.insert(entry);
     }
 
     fn remove(&mut self, cx: &mut Context, name: &ObjectName) {
         cx.write_meta(row_key(name), None);
+        note_change(cx, name);
         if let Some(Entry::Card(card)) = self.entries.remove(name) {
             self.index.change(&card, false);
             cx.effects.extend(
@@ -264,5 +274,15 @@ impl Catalog {
             page.push(entry.clone());
         }
         (page, false)
+    }
+}
+
+impl super::Objects {
+    /// The tenants whose submitters take turns, as far as this disk knows.
+    pub fn taking_turns(&self) -> impl Iterator<Item = String> {
+        self.catalog
+            .of_kind(TakesTurns::KIND)
+            .filter(|card| card.exists)
+            .map(|card| card.origin.object().name)
     }
 }

@@ -18,6 +18,7 @@ mod reclaim;
 mod room;
 #[cfg(test)]
 pub(super) mod tests;
+mod turns;
 mod wants;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +37,7 @@ use starling_model::quotas::tenant::{
 use starling_model::record::Refused;
 use starling_model::spec::JobSpec;
 use starling_protocol::api::{ClientError, ClientResponse, Table, Write};
-use starling_protocol::message::{Message, Origin, RecordKey};
+use starling_protocol::message::{Message, Origin, RecordKey, Terms};
 pub use starling_protocol::tenants::{Card, SpendReport, TenantReport};
 
 use crate::completion::Purpose;
@@ -107,6 +108,8 @@ pub(crate) struct Quota {
     told: QuotaLoading,
     /// Whether all shares are checked at the end of this step.
     tend: bool,
+    /// The tenants whose submitters take turns.
+    turns: BTreeSet<String>,
 }
 
 const CARD_KEY: &str = "card/";

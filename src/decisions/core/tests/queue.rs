@@ -25,6 +25,7 @@ use crate::testing::{config, name, spec};
 
 mod allocations;
 mod arrays;
+mod caps;
 mod deferral;
 mod dormant;
 mod exports;
@@ -48,6 +49,7 @@ mod rentals;
 mod reserve;
 mod round_trips;
 mod shares;
+mod turns;
 mod why;
 
 struct Site {

@@ -6,9 +6,11 @@ mod quotas;
 mod register;
 mod reservations;
 
+use std::collections::BTreeMap;
+
 use starling_base::PeerName;
 use starling_model::record::ContactChange;
-use starling_protocol::api::{BackendCommand, BackendEvent, Output};
+use starling_protocol::api::{BackendCommand, BackendEvent, InspectReport, Look, Output};
 use starling_protocol::disks::{FolderSizes, NodeDisk, Overrun};
 
 use crate::completion::Purpose;
@@ -88,6 +90,7 @@ impl Peer {
             Effect::DeleteObject { id, tombstone } => self.delete_object(id, tombstone),
             Effect::DriveAt(job, at) => self.parts.coordinator.drive_at(job, at),
             Effect::LimitsChanged => self.parts.coordinator.agenda.look_at_waiting(),
+            Effect::TurnsChanged => self.parts.follow_turns(),
             Effect::ClusterOpened => self.with_executor(Executor::capacity_changed),
             Effect::ReportChanged => self.parts.executor.report_dirty = true,
             Effect::Rebind => self.with_executor(|exec, cx, gates| exec.rebind_attempts(cx, gates)),
@@ -174,6 +177,34 @@ impl Peer {
         self.with(|parts, cx| {
             parts.executor.give_up_pending(cx, |cx, spec| parts.coordinator.room_elsewhere(cx, spec))
         });
+    }
+
+    /// Collects the subsystems' figures for the commands and pages that inspect a peer.
+    pub(crate) fn inspect(&self, look: Look) -> InspectReport {
+        let Subsystems { executor, leases, quota, reservations, .. } = &self.parts;
+        let (records, records_live) = self.acceptor.counts();
+        let mut counters: BTreeMap<String, u64> =
+            self.counters.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
+        counters.insert("disk_confirmed".into(), u64::from(self.disk_confirmed()));
+        counters.insert("files_only_here".into(), self.parts.files.only_here() as u64);
+        counters.insert("files_orphaned".into(), self.parts.files.orphans() as u64);
+        counters.insert("jobs_dormant".into(), self.parts.coordinator.lines.dormant() as u64);
+        counters.insert("jobs_loading".into(), u64::from(self.parts.coordinator.agenda.is_loading()));
+        counters.insert("queue_passes".into(), executor.queue_passes());
+        counters.insert("records_unsettled".into(), self.parts.register.repair_sweep.unsettled() as u64);
+        counters.insert("register_in_flight".into(), self.parts.register.proposer.in_flight() as u64);
+        InspectReport {
+            attempts: executor.attempts_view(self.now.mono),
+            queue: executor.queue_view(self.members(), leases, quota, reservations, look),
+            queue_total: Some(executor.requests_count() + executor.dormant_count()),
+            queue_oldest: executor.oldest_request(self.now.mono),
+            contacts: leases.ages(self.now.mono),
+            records,
+            records_live,
+            counters,
+            commits: self.parts.register.commits,
+            lease_left: executor.lease_left(self.now.mono, leases),
+        }
     }
 
     /// Stops the attempts that are filling this disk beyond their tenant's share.

@@ -26,7 +26,7 @@ impl Peer {
         Admission {
             closed: executor.closed_for(self.disk_full, quota).is_some(),
             refusal: executor.closed_to(self.members(), quota, tenant),
-            gpus_max: quota.gpus_at_once(tenant),
+            gpus_max: quota.gpus_at_once(tenant).into_iter().chain(executor.gpus_cap(tenant)).min(),
         }
     }
 

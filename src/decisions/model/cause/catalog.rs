@@ -45,6 +45,9 @@ causes! {
     Queued, "claim", Nobody,
         "The job waits for its turn in the queue.",
         "Wait. `starling jobs --at CLUSTER` shows the jobs ahead of it.";
+    Turn, "turn", Nobody,
+        "The submitters of the job's tenant take turns, and a teammate is next.",
+        "Wait. The teammate who holds the least at CLUSTER goes first.";
     Dependency, "dependency", Nobody,
         "The job waits for another job to end.",
         "Wait. `starling job show ID` lists the jobs that it waits for.";
@@ -90,6 +93,12 @@ causes! {
     GpuHours, "gpu-hours", Nobody,
         "The job needs more GPU-hours than its tenant has left.",
         "Shorten it with `starling job set ID --max-runtime TIME`, or ask an administrator to run `starling tenant set TENANT --gpu-hours N`.";
+    Cap, "cap", Nobody,
+        "The job needs more than is left of the cluster's cap on its tenant.",
+        "Wait for the tenant's other jobs there, or ask the operator of CLUSTER to raise `tenant_caps.TENANT`.";
+    CapTooSmall, "cap-too-small", Job,
+        "The job can never run under the cluster's cap on its tenant.",
+        "Ask for fewer GPUs, or ask the operator of CLUSTER to raise `tenant_caps.TENANT`.";
     Reserved, "reserved", Nobody,
         "The GPUs that the job needs are reserved.",
         "Wait for the reservation's end. Its owner or an administrator finds it in `starling reservation list`, and can remove it.";

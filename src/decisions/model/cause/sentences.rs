@@ -91,6 +91,8 @@ const TABLE: &[(Cause, Field, Position, &str)] = &[
     (Cause::StillRecording, Start, First, "is still recording the end of an earlier attempt"),
     (Cause::StillRecording, Start, First, "an attempt that ended here is being recorded"),
     (Cause::MachinesChanged, Start, First, "its machines have changed"),
+    (Cause::CapTooSmall, Start, First, "the tenant's cap is only"),
+    (Cause::Cap, Start, First, "the tenant's cap"),
     (Cause::ProgramHidden, Start, Second, "No such file or directory (os error 2); job isolation hides"),
     (Cause::ProgramHidden, Start, Second, "Permission denied (os error 13); job isolation hides"),
     (Cause::ProgramMissing, Start, Second, "No such file or directory (os error 2)"),
@@ -99,6 +101,8 @@ const TABLE: &[(Cause, Field, Position, &str)] = &[
     (Cause::PortTaken, Start, Inside, "is in use on this machine"),
     (Cause::ShareUsed, Start, Inside, WHOLE_SHARE),
     (Cause::NeedsRoom, Start, Last, "is created only when there is room"),
+    (Cause::Cap, Wait, First, "the tenant's cap"),
+    (Cause::Turn, Wait, First, "teammates take turns"),
     (Cause::Price, Wait, Inside, "would exceed the job's price_max"),
     // These quote a provider, which may be another mesh that speaks of its own quotas.
     (Cause::MachineNotJoined, Wait, Inside, "was not ready within"),

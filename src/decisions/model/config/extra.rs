@@ -33,6 +33,9 @@ pub struct ExtraConfig {
     pub network: super::NetworkConfig,
     /// The `[services]` section.
     pub services: super::ServicesConfig,
+    /// The `[tenant_caps.NAME]` sections.
+    #[doc(hidden)]
+    pub tenant_caps: crate::report::caps::TenantCaps,
     /// The `[volumes.NAME]` sections.
     pub volumes: super::Volumes,
 }
@@ -102,6 +105,7 @@ impl ExtraConfig {
                 ("machines", self.machines.written()),
                 ("node_pools", super::write::some(&self.node_pools)),
                 ("volumes", super::write::some(&self.volumes)),
+                ("tenant_caps", super::tenant_caps::write(&self.tenant_caps)),
                 ("network", self.network.written()),
                 ("native_queue", self.native_queue.written())
             ])
@@ -114,6 +118,7 @@ impl ExtraConfig {
         self.native_queue.read(fields, m);
         self.network.read(fields, m);
         self.services.read(fields, m);
+        self.tenant_caps = super::tenant_caps::read(fields, m);
         set(&mut self.volumes, fields.take("volumes", m).map(|f| super::volumes::read(f, m)));
         if let Some(mut t) = fields.take("jobs", m).and_then(|field| Fields::of(field, m)) {
             set(&mut self.jobs.stable_paths, t.take("stable_paths", m).and_then(|f| f.flag(m)));

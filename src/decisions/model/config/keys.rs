@@ -2,6 +2,7 @@
 //!
 //! In a section that names its type, a key is written from the field of the same name, or from the expression in its
 //! parentheses. `STARLING_WRITE_REFERENCE=1 cargo test -p starling-model reference` updates the page.
+// tidy: long because it is the one list of all settings
 
 use super::S3Credentials::{Anonymous, File, InstanceRole, Keys, Secret};
 use super::write::*;
@@ -68,6 +69,7 @@ settings! {
         machines(None::<MachinesConfig>): "table | | | where agents reach this peer",
         native_queue(None::<NativeQueueConfig>): "table | | | how many jobs wait in Slurm's or Kubernetes' own queue",
         network(None::<NetworkConfig>): "table | | | how the links to other peers are carried",
+        tenant_caps(None::<u64>): "[tables](#tenant_capsname) | at most 64 numbers in all | none | the most GPUs that a tenant may hold at this cluster",
         volumes(None::<Volume>): "[tables](#volumesname) | at most 32 | none | the folders of the site that jobs may ask for",
         node_pools(None::<NodePool>): "tables | at most 32 pools, 4096 nodes | none | machines that are started on demand, or Kubernetes nodes that an autoscaler can add",
         node_cache: "table | | | where nodes keep datasets on their own disks",
@@ -216,6 +218,10 @@ settings! {
         cpus(format!("{}m", c.cpus.0)): "cores | 0.001 to 10000 | required | the CPU of each node that is left for jobs",
         memory: "size | up to 1 PiB | required | the memory of each node that is left for jobs",
         disk: "size | up to 1 PiB | unknown | the allocatable ephemeral storage of each node",
+    }
+    TENANT_CAPS "tenant_caps.NAME" {
+        gpus: "number | 0 to 1000000 | no limit | the most GPUs of all models that the tenant holds here at once",
+        models: "table, numbers by GPU model | 0 to 1000000 each | none | the most GPUs of each model, which is named as in a job's `gpu`",
     }
     VOLUMES "volumes.NAME" for c: Volume {
         host_path: "absolute path | no link, `:` or comma; not inside another volume | required | the folder on every node; a last component `{tenant}` gives each tenant its own",

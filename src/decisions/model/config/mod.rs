@@ -27,6 +27,7 @@ mod schedule;
 mod services;
 mod shown;
 mod slurm_access;
+mod tenant_caps;
 #[cfg(test)]
 mod tests;
 mod volumes;

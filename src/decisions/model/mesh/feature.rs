@@ -155,6 +155,8 @@ features! {
     KeepQueuing = "keep-queuing", None;
     /// Jobs and services that read a checkpoint or an array's trials, and services that read a job's outputs.
     Inputs = "inputs", None;
+    /// Lets a tenant's submitters take turns.
+    Turns = "turns", None;
 }
 
 impl Feature {

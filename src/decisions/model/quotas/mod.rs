@@ -6,3 +6,4 @@ mod amount;
 pub mod charges;
 mod limits;
 pub mod tenant;
+pub mod turns;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use starling_base::PeerName;
 
-use super::{CapacityReport, architecture, partition_limits, pod_terms, racks, unusable};
+use super::{CapacityReport, architecture, caps, partition_limits, pod_terms, racks, unusable};
 use crate::JobSpec;
 use crate::spec::reserved;
 
@@ -103,7 +103,9 @@ pub fn is_published(key: &str) -> bool {
 
 /// Whether people see a published label as it stands.
 pub fn is_shown(key: &str) -> bool {
-    !key.starts_with(partition_limits::LABEL_PREFIX) && !key.starts_with(unusable::PREFIX)
+    [partition_limits::LABEL_PREFIX, unusable::PREFIX, caps::PREFIX]
+        .iter()
+        .all(|prefix| !key.starts_with(prefix))
 }
 
 /// What a cluster lacks, if placement gives a label as its reason.
@@ -121,6 +123,8 @@ pub enum UnmetLabel<'a> {
     OptIn,
     /// Rented machines that the job may use.
     Pools,
+    /// A high enough cap on the job's tenant.
+    Cap,
     /// A high enough limit in this Slurm partition.
     Partition(&'a str),
     /// The label with this key, which the job has asked for.
@@ -136,6 +140,7 @@ impl<'a> UnmetLabel<'a> {
             racks::LABEL => Self::Racks,
             OPT_IN => Self::OptIn,
             POOLS => Self::Pools,
+            caps::PREFIX => Self::Cap,
             _ if key == reserved::IMAGE_ARCHITECTURES.name => Self::Architecture,
             _ => {
                 key.strip_prefix(partition_limits::LABEL_PREFIX).map_or(Self::Requested(key), Self::Partition)
@@ -151,6 +156,7 @@ impl<'a> UnmetLabel<'a> {
             Self::Racks => racks::LABEL.into(),
             Self::OptIn => OPT_IN.into(),
             Self::Pools => POOLS.into(),
+            Self::Cap => caps::PREFIX.into(),
             Self::Architecture => reserved::IMAGE_ARCHITECTURES.name.into(),
             Self::Partition(name) => format!("{}{name}", partition_limits::LABEL_PREFIX),
             Self::Requested(key) => key.into(),

@@ -2,6 +2,7 @@
 //! split into *facets* (separate gossip keys), so that only what changed travels.
 
 pub mod architecture;
+pub mod caps;
 pub mod gpu_memory;
 mod inventory;
 pub mod labels;

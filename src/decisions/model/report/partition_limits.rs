@@ -90,6 +90,10 @@ fn exemptions(spec: &JobSpec) -> Vec<&'static str> {
 pub fn placement_script(spec: &JobSpec) -> Option<String> {
     let mut text = Needs::of_job(spec).map(|needs| needs.script()).unwrap_or_default();
     text.extend(exemptions(spec).into_iter().map(|name| format!("#SBATCH --{name}=any\n")));
+    if crate::spec::sbatch::may_take_unstated_gpus(spec) {
+        // A cluster that caps the tenant refuses such a job. This line stands for every way of taking more.
+        text.push_str("#SBATCH --exclusive\n");
+    }
     (!text.is_empty()).then_some(text)
 }
 

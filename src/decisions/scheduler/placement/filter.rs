@@ -231,6 +231,10 @@ fn try_hard(
     if let Some(reason) = room(spec, site, accepted, names)
         .or_else(|| disk(spec, site, accepted, names))
         .or_else(|| super::racks::unmet(spec, capacity))
+        .or_else(|| {
+            let fits = |allowed: &[bool]| room(spec, site, &AcceptedModels(allowed), names).is_none();
+            super::caps::unmet(spec, site, accepted.0, names, fits)
+        })
         && !lacks_share
     {
         no(reason)?;

@@ -222,7 +222,14 @@ impl Index {
             // Free GPUs are no gain if the data takes longer to reach them than others take to become free.
             let most = if tight { 1.0 } else { f64::MAX };
             let reached = there.iter().all(|g| allowed[s][*g] && transfers[*g][s] <= most);
-            let fits = reached && (!tight || free(s, there)) && packs(&needs, there, &sites[s].shapes);
+            let fits = reached
+                && (!tight || free(s, there))
+                && packs(&needs, there, &sites[s].shapes)
+                && super::caps::admit_together(
+                    sites[s],
+                    &Vec::from_iter(there.iter().map(|g| &needs[*g])),
+                    names,
+                );
             known.borrow_mut().insert((s, set), fits);
             fits
         };
@@ -240,6 +247,10 @@ impl Index {
                 if problem.together { "into one cluster, as communication: sync wants" } else { "anywhere" };
             let mut why = format!("the {} groups do not fit {one}", groups.len());
             let homeless = (0..groups.len()).find(|g| allowed.iter().all(|at_site| !at_site[*g]));
+            let all = Vec::from_iter(&needs);
+            if let Some(site) = sites.iter().find(|site| !super::caps::admit_together(site, &all, names)) {
+                why += &format!("; together they exceed the tenant's cap at {}", site.member.peer);
+            }
             if let Some((g, site)) = homeless.zip(sites.first()) {
                 filter::hard(needs[g].0, site, &AcceptedModels(&needs[g].1), names, &mut |reason| {
                     why += &format!(

@@ -280,6 +280,7 @@ impl Reason {
                 UnmetLabel::Racks => Cause::Rack,
                 UnmetLabel::OptIn => Cause::OptIn,
                 UnmetLabel::Pools => Cause::Pools,
+                UnmetLabel::Cap => Cause::CapTooSmall,
                 UnmetLabel::Requested(_) => Cause::Label,
             },
             Self::Partition { .. } => Cause::Partition,

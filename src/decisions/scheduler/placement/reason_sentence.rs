@@ -37,7 +37,7 @@ impl Reason {
                 return format!("{at} could not start the job: {}", remarks::start_error(why));
             }
             Self::Closed { why } => return format!("{at} can take no new jobs now: {why}"),
-            Self::Quota { text, .. } if cause != Cause::GpusKept => {
+            Self::Quota { text, .. } if !matches!(cause, Cause::GpusKept | Cause::Cap) => {
                 format!("the job waits for quota: {text}")
             }
             Self::Staging { text } if cause == Cause::Staging => {
@@ -84,6 +84,7 @@ impl Reason {
                 Some(have) => format!("the label {key} is {have}, and the job needs {wanted}"),
                 None => format!("there is no label {key}, and the job needs {key}={wanted}"),
             },
+            Self::Label { wanted, .. } if cause == Cause::CapTooSmall => wanted.clone(),
             Self::Compliance { wanted, .. } => format!("the job would leave its compliance domain {wanted}"),
             // The `Display` text of these reasons already gives the names and figures.
             Self::Label { .. }

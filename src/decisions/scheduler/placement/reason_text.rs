@@ -59,7 +59,7 @@ impl fmt::Display for Reason {
                 (UnmetLabel::DefaultImage, _) => {
                     f.write_str("has no default image (kubernetes.image), so the job must name one with --image")
                 }
-                (UnmetLabel::Pools, _) => f.write_str(wanted),
+                (UnmetLabel::Pools | UnmetLabel::Cap, _) => f.write_str(wanted),
                 (UnmetLabel::OptIn, _) => write!(f, "takes only jobs that opt in, which {wanted}"),
                 (_, None) => write!(f, "wants label {key}={wanted}, has no such label"),
                 (UnmetLabel::PodDisk, Some(have)) => write!(

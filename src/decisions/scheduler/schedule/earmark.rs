@@ -166,7 +166,8 @@ impl<K: Copy + Ord> Scheduler<K> {
             key,
             victims,
             shares,
-            need: request.need.clone(),
+            // A cap may have narrowed `request`, and the earmark lasts while the queued one stays the same.
+            need: self.waiting.get(&key).map_or(request, |w| &w.request).need.clone(),
             taken: Vec::new(),
             complete: false,
         });

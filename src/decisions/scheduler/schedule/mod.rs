@@ -13,8 +13,10 @@
 //! | `request` | what waits and what runs, and the steps between the two |
 //! | `pass` | one pass over the queue, and its decisions |
 //! | `buffer` | GPUs that are kept free for urgent and returning jobs |
-//! | `order` | priority, then the turn of tenants, then age |
+//! | `order` | priority, then the turn of tenants, then that of submitters, then age |
 //! | `fair` | what tenants used, decaying, by weight |
+//! | `turns` | what each submitter of a tenant holds |
+//! | `caps` | the operator's limits on what a tenant holds |
 //! | `nodes` | which nodes and GPUs: least fragmentation, tightest set |
 //! | `racks` | the same for gangs that must stay within racks |
 //! | `backfill` | the reservation of what does not fit, and what may run before it |
@@ -35,6 +37,7 @@
 
 pub mod backfill;
 mod buffer;
+pub mod caps;
 mod config;
 pub mod drain;
 mod earmark;
@@ -56,6 +59,7 @@ mod retries;
 pub mod stand;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,6 +70,7 @@ use starling_model::resources::gpu_share::{GpuShare, SharingByModel};
 use starling_model::resources::topology::Topology;
 
 use self::backfill::Reservation;
+use self::caps::CapTable;
 pub use self::config::Config;
 use self::drain::Hold;
 use self::earmark::Earmark;
@@ -79,6 +84,7 @@ pub use self::pass::{Decision, Why};
 use self::promised::PromiseTable;
 use self::request::Waiting;
 pub use self::request::{Request, Running};
+use self::turns::Submitters;
 use crate::books::{Books, Held, Need, NodeShare};
 
 /// The most requests that have a backfill reservation at once. Their GPU models are disjoint.
@@ -138,6 +144,8 @@ pub struct Scheduler<K> {
 
     // Fair share and preemption.
     accounts: Accounts,
+    submitters: Submitters,
+    caps: CapTable<K>,
     standings: Standings<K>,
     /// The requests whose victims are stopping. They go first within their priority until the pin expires.
     pinned: BTreeMap<K, PendingPreemption<K>>,
@@ -185,6 +193,8 @@ impl<K: Copy + Ord> Scheduler<K> {
             books,
             config,
             queue: Queue::default(),
+            submitters: Submitters::default(),
+            caps: CapTable::default(),
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
             reservations: Vec::new(),
@@ -342,6 +352,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             || self.pinned.contains_key(key)
             || self.has_earmark(key)
             || self.heads.contains(key)
+            || self.caps.is_kept_for(key)
             || self.buffer_waits.is_some_and(|(k, _)| k == *key)
     }
     /// Whether this request could get a backfill reservation if it were first in line, because no other request for its
@@ -370,7 +381,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             pinned.map(|k| (self.waiting.get(&k).map_or(0, |w| w.request.priority), k)).collect();
         pinned.sort_unstable_by(|a, b| a.cmp(b).reverse());
         pinned.dedup();
-        let mut rest = self.queue.in_order(&self.accounts, now, share).peekable();
+        let mut rest = self.queue.in_order_with(&self.accounts, &self.submitters, now, share).peekable();
         let mut first = pinned.into_iter().peekable();
         std::iter::from_fn(move || {
             while rest.peek().is_some_and(|k| self.pinned.contains_key(k) || self.first.contains(k)) {

@@ -2,17 +2,21 @@
 //!
 //! Tenants take turns within a priority. Each request that a pass visits is charged as if it had started, so the next turn
 //! goes to another tenant if that tenant now has less usage. Decaying usage needs no re-sorting: each tenant's requests are
-//! kept in order of age, and a pass merges these lists only as far as it looks.
+//! kept in order of age, and a pass merges these lists only as far as it looks. If a tenant's submitters take turns, each
+//! has a list of its own, and these are merged in the same way.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_set};
 
 use starling_base::Instant;
 
 use super::fair::{Accounts, Tenant};
+use super::turns::{NO_SUBMITTERS, NOBODY, Submitter, Submitters, Turn};
 
-/// One tenant's requests of one priority, ordered by the start of their wait and then by key.
-type TenantQueue<K> = BTreeSet<(i64, K)>;
+/// The start of a request's wait, and its key.
+type Entry<K> = (i64, K);
+/// One tenant's requests of one priority, by submitter and age.
+type TenantQueue<K> = BTreeMap<Submitter, BTreeSet<Entry<K>>>;
 
 /// All waiting requests.
 #[derive(Debug, Clone)]
@@ -30,17 +34,26 @@ impl<K> Default for Queue<K> {
 impl<K: Copy + Ord> Queue<K> {
     /// Adds a request.
     pub fn insert(&mut self, priority: u8, tenant: Tenant, since: i64, key: K) {
-        let line = self.classes.entry(Reverse(priority)).or_default().entry(tenant).or_default();
-        if line.insert((since, key)) {
+        self.insert_for(priority, tenant, NOBODY, (since, key));
+    }
+
+    pub(super) fn insert_for(&mut self, priority: u8, tenant: Tenant, submitter: Submitter, entry: Entry<K>) {
+        let lines = self.classes.entry(Reverse(priority)).or_default().entry(tenant).or_default();
+        if lines.entry(submitter).or_default().insert(entry) {
             *self.counts.entry(priority).or_default() += 1;
         }
     }
 
     /// Removes a request.
     pub fn remove(&mut self, priority: u8, tenant: Tenant, since: i64, key: K) {
+        self.remove_for(priority, tenant, NOBODY, (since, key));
+    }
+
+    pub(super) fn remove_for(&mut self, priority: u8, tenant: Tenant, submitter: Submitter, entry: Entry<K>) {
         let Some(class) = self.classes.get_mut(&Reverse(priority)) else { return };
-        let Some(line) = class.get_mut(&tenant) else { return };
-        if line.remove(&(since, key))
+        let Some(lines) = class.get_mut(&tenant) else { return };
+        let Some(line) = lines.get_mut(&submitter) else { return };
+        if line.remove(&entry)
             && let Some(n) = self.counts.get_mut(&priority)
         {
             *n -= 1;
@@ -49,6 +62,9 @@ impl<K: Copy + Ord> Queue<K> {
             }
         }
         if line.is_empty() {
+            lines.remove(&submitter);
+        }
+        if lines.is_empty() {
             class.remove(&tenant);
         }
         if class.is_empty() {
@@ -58,7 +74,20 @@ impl<K: Copy + Ord> Queue<K> {
 
     /// One tenant's requests, by priority and age.
     pub fn of(&self, tenant: Tenant) -> impl Iterator<Item = K> + '_ {
-        self.classes.values().filter_map(move |class| class.get(&tenant)).flatten().map(|(_, key)| *key)
+        self.in_turns(tenant, &NO_SUBMITTERS, |_| 0.0)
+    }
+
+    /// One tenant's requests, by priority, turn and age.
+    pub(super) fn in_turns<'a>(
+        &'a self,
+        tenant: Tenant,
+        submitters: &'a Submitters,
+        share: impl Fn(&K) -> f64 + Copy + 'a,
+    ) -> impl Iterator<Item = K> + 'a {
+        self.classes.values().filter_map(move |class| class.get(&tenant)).flat_map(move |lines| {
+            let mut requests = TenantRequests::new(lines, submitters);
+            std::iter::from_fn(move || Some(requests.next(&share)?.1))
+        })
     }
 
     /// The number of waiting requests with at least this priority.
@@ -73,16 +102,27 @@ impl<K: Copy + Ord> Queue<K> {
         now: Instant,
         share: impl Fn(&K) -> f64 + 'a,
     ) -> impl Iterator<Item = K> + 'a {
+        self.in_order_with(accounts, &NO_SUBMITTERS, now, share)
+    }
+
+    /// Like [`Self::in_order`], for a queue whose requests may have submitters.
+    pub(super) fn in_order_with<'a>(
+        &'a self,
+        accounts: &'a Accounts,
+        submitters: &'a Submitters,
+        now: Instant,
+        share: impl Fn(&K) -> f64 + 'a,
+    ) -> impl Iterator<Item = K> + 'a {
         let mut classes = self.classes.values();
         let mut extra: BTreeMap<Tenant, f64> = BTreeMap::new();
         let mut heap: BinaryHeap<TenantTurn<'a, K>> = BinaryHeap::new();
         std::iter::from_fn(move || {
             while heap.is_empty() {
-                for (tenant, line) in classes.next()? {
+                for (tenant, lines) in classes.next()? {
                     let level = accounts.level(*tenant, now) + extra.get(tenant).copied().unwrap_or_default();
-                    let mut rest = line.iter();
-                    let Some(first) = rest.next() else { continue };
-                    heap.push(TenantTurn { level, first: *first, tenant: *tenant, rest });
+                    let mut rest = TenantRequests::new(lines, submitters);
+                    let Some(first) = rest.next(&share) else { continue };
+                    heap.push(TenantTurn { level, first, tenant: *tenant, rest });
                 }
             }
             let mut turn = heap.pop()?;
@@ -91,8 +131,8 @@ impl<K: Copy + Ord> Queue<K> {
             let alone = heap.is_empty() && classes.len() == 0;
             let step = if alone { 0.0 } else { accounts.step(turn.tenant, share(&key)) };
             *extra.entry(turn.tenant).or_default() += step;
-            if let Some(next) = turn.rest.next() {
-                turn.first = *next;
+            if let Some(next) = turn.rest.next(&share) {
+                turn.first = next;
                 turn.level += step;
                 heap.push(turn);
             }
@@ -101,12 +141,55 @@ impl<K: Copy + Ord> Queue<K> {
     }
 }
 
+/// The requests of a [`TenantQueue`] that a pass has not visited yet.
+enum TenantRequests<'a, K> {
+    ByAge(btree_set::Iter<'a, Entry<K>>),
+    InTurns {
+        /// Each submitter's standing and next request, and the position of its further requests in `rests`.
+        heap: BinaryHeap<Reverse<(Turn, Entry<K>, usize)>>,
+        rests: Vec<btree_set::Iter<'a, Entry<K>>>,
+        visited: u64,
+    },
+}
+
+impl<'a, K: Copy + Ord> TenantRequests<'a, K> {
+    fn new(lines: &'a TenantQueue<K>, submitters: &Submitters) -> Self {
+        if lines.len() == 1
+            && let Some(only) = lines.values().next()
+        {
+            return Self::ByAge(only.iter());
+        }
+        let mut heap = BinaryHeap::new();
+        let mut rests = Vec::new();
+        for (submitter, line) in lines {
+            let mut rest = line.iter();
+            heap.extend(rest.next().map(|first| Reverse((submitters.turn(*submitter), *first, rests.len()))));
+            rests.push(rest);
+        }
+        Self::InTurns { heap, rests, visited: 0 }
+    }
+
+    fn next(&mut self, share: &impl Fn(&K) -> f64) -> Option<Entry<K>> {
+        match self {
+            Self::ByAge(rest) => rest.next().copied(),
+            Self::InTurns { heap, rests, visited } => {
+                let Reverse((turn, first, at)) = heap.pop()?;
+                *visited += 1;
+                if let Some(next) = rests.get_mut(at).and_then(Iterator::next) {
+                    heap.push(Reverse((turn.after(share(&first.1), *visited), *next, at)));
+                }
+                Some(first)
+            }
+        }
+    }
+}
+
 /// A tenant's next request, as a heap entry. The lowest usage level, and then the oldest request, is popped first.
 struct TenantTurn<'a, K> {
     level: f64,
     first: (i64, K),
     tenant: Tenant,
-    rest: std::collections::btree_set::Iter<'a, (i64, K)>,
+    rest: TenantRequests<'a, K>,
 }
 
 impl<K: Copy + Ord> Ord for TenantTurn<'_, K> {

@@ -92,7 +92,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         for (ahead, key) in self.in_order(now).take(most).enumerate() {
             let Some(waiting) = self.waiting.get(&key) else { continue };
             let reserved = self.reservations.iter().find(|r| r.key == key).map(|r| r.at);
-            let starts_in = if ahead < ESTIMATED_MAX {
+            let starts_in = if ahead < ESTIMATED_MAX && !self.is_capped(&key) {
                 let pools = if waiting.request.need.gpus > 0 {
                     waiting.request.need.pools.clone()
                 } else {

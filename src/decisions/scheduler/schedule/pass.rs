@@ -13,6 +13,7 @@ use super::backfill::{Kept, Reservation, reserve_by_cost};
 use super::drain::Costs;
 use super::fair::Tenant;
 use super::nodes::{Choice, Fit, fit};
+use super::turns::NOBODY;
 use super::{PendingPreemption, RESERVATIONS_MAX, Request, Running, SLACK, Scheduler, Standings, preempt};
 use crate::books::{Books, Need, NodeShare, models_of};
 
@@ -88,7 +89,14 @@ impl<K: Copy + Ord> Scheduler<K> {
         // Requests that must not start now do not count towards the depth.
         let depth = self.config.depth;
         let looked_at = self.config.depth.saturating_mul(8);
-        let order: Vec<K> = self.in_order(now).take(looked_at).filter(|k| may(k)).take(depth).collect();
+        let mut caps = std::mem::take(&mut self.caps);
+        caps.begin_pass();
+        let is_considered = |key: &K| {
+            (caps.is_empty() || self.waiting.get(key).is_none_or(|w| caps.line_up(*key, &w.request)))
+                && may(key)
+        };
+        let order: Vec<K> = self.in_order(now).take(looked_at).filter(is_considered).take(depth).collect();
+        self.caps = caps;
         let mut pass = Pass { now, ..Pass::default() };
         self.reservations.clear();
         self.yielding.clear();
@@ -127,7 +135,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         let Some(request) = self.waiting.get(&key).map(|w| w.request.clone()) else {
             return Vec::new();
         };
-        if !may(&key) {
+        if self.is_capped(&key) || !may(&key) {
             return Vec::new();
         }
         let outranks_reservation = self.reservations.iter().any(|r| r.priority < request.priority);
@@ -174,7 +182,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         if self.missed(&waiting.request) && (pass.joined || !self.may_reserve(&waiting.request.need, pass)) {
             return;
         }
-        let request = waiting.request.clone();
+        let Some(request) = self.caps.narrow(&key, &waiting.request) else { return };
         if self.in_buffer(&key, &request) {
             // Others may overtake it until `starve_after`. After that, GPUs freed outside the buffer are kept for it.
             let behind = pass.buffer_waits.is_some_and(|(_, priority)| request.priority <= priority);
@@ -243,9 +251,13 @@ impl<K: Copy + Ord> Scheduler<K> {
         }
         if request.lean && !request.token {
             // The request counts as first in line, but gets no reservation.
-            pass.lean.push((key, request.need))
+            pass.lean.push((key, request.need));
         } else {
-            self.wait_for(key, &request, pass)
+            self.wait_for(key, &request, pass);
+            // The victims would stop in vain if the tenant's other jobs took the cap meanwhile.
+            if self.pinned().any(|pinned| *pinned == key) {
+                self.caps.hold(key, &request, models_of(&request.need).to_vec());
+            }
         }
     }
 
@@ -260,7 +272,12 @@ impl<K: Copy + Ord> Scheduler<K> {
         pass: &mut Pass<K>,
     ) {
         let ends = request.max_runtime.map(|run| pass.now + SLACK + run);
-        self.unqueue(&key);
+        // The queue has the request with all of its models, which it needs again if the grant is taken back.
+        let (request, submitter) = self.unqueue(&key).map_or((request, NOBODY), |w| (w.request, w.submitter));
+        if !self.caps.is_empty() {
+            let pools = self.pools_of(&request, &shares);
+            self.caps.hold(key, &request, pools);
+        }
         self.pinned.remove(&key);
         self.drop_earmark(&key);
         self.reservations.retain(|r| r.key != key);
@@ -275,6 +292,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         let tenant = self.accounts.name(&request.tenant, pass.now);
         let share = self.share_of(&request);
         self.accounts.hold(tenant, share, pass.now);
+        self.submitters.hold(submitter, share);
         let running = Running {
             request,
             shares: shares.clone(),
@@ -283,6 +301,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             stopping: false,
             endless: false,
             tenant,
+            submitter,
             share,
         };
         self.running.insert(key, running);
@@ -386,8 +405,8 @@ impl<K: Copy + Ord> Scheduler<K> {
         if !self.config.preemption {
             return None;
         }
-        let request = &self.waiting.get(key)?.request;
-        self.victims_for(key, request, now).map(|v| v.len())
+        let request = self.caps.narrow(key, &self.waiting.get(key)?.request)?;
+        self.victims_for(key, &request, now).map(|v| v.len())
     }
 
     /// The guaranteed shares, if the request is within its tenant's guarantee and so may reclaim borrowed GPUs.

@@ -301,9 +301,10 @@ impl<K: Copy + Ord> Scheduler<K> {
     pub(super) fn entitled(&self, now: Instant, may: &dyn Fn(&K) -> bool) -> Vec<K> {
         let idle = self.promised.list.iter().filter(|p| p.runs(now) && !self.use_of(p).1.is_empty());
         let tenants: BTreeSet<&str> = idle.map(|p| p.tenant.as_str()).collect();
-        let named = tenants.into_iter().filter_map(|tenant| self.accounts.known(tenant));
-        named
-            .flat_map(|tenant| self.queue.of(tenant).filter(|key| may(key)).take(self.config.depth))
+        let may = |key: &K| !self.is_capped(key) && may(key);
+        tenants
+            .into_iter()
+            .flat_map(|tenant| self.in_turns(tenant).filter(may).take(self.config.depth))
             .collect()
     }
 
@@ -312,7 +313,9 @@ impl<K: Copy + Ord> Scheduler<K> {
         if self.promised.list.is_empty() {
             return false;
         }
-        let Some(request) = self.waiting.get(&key).map(|w| w.request.clone()) else { return false };
+        let Some(request) = self.waiting.get(&key).and_then(|w| self.caps.narrow(&key, &w.request)) else {
+            return false;
+        };
         let Some(Fit { shares, fragments, .. }) = self.fit_inside(Some(&key), &request, pass.now) else {
             return false;
         };

@@ -6,6 +6,7 @@ use starling_base::{Instant, Span};
 
 use super::fair::Tenant;
 use super::nodes::{Choice, fit};
+use super::turns::{NOBODY, Submitter};
 use super::{SLACK, Scheduler};
 use crate::books::{Books, Need, NodeShare};
 
@@ -59,6 +60,7 @@ impl Request {
 pub(super) struct Waiting {
     pub(super) request: Request,
     pub(super) tenant: Tenant,
+    pub(super) submitter: Submitter,
     pub(super) share: f64,
 }
 
@@ -78,6 +80,7 @@ pub struct Running {
     /// Whether it runs until it is stopped.
     pub(super) endless: bool,
     pub(super) tenant: Tenant,
+    pub(super) submitter: Submitter,
     pub(super) share: f64,
 }
 
@@ -107,19 +110,20 @@ impl<K: Copy + Ord> Scheduler<K> {
             self.mix.note(&request.need, request.ranks);
         }
         let returns = self.returning.contains(&key);
-        self.unqueue(&key);
-        self.enqueue(key, request, now);
+        let submitter = self.unqueue(&key).map_or(NOBODY, |old| old.submitter);
+        self.enqueue(key, request, submitter, now);
         if returns {
             self.returning.insert(key);
         }
     }
 
-    fn enqueue(&mut self, key: K, request: Request, now: Instant) {
+    fn enqueue(&mut self, key: K, request: Request, submitter: Submitter, now: Instant) {
         let tenant = self.accounts.name(&request.tenant, now);
         let share = self.share_of(&request);
-        self.queue.insert(request.priority, tenant, request.since, key);
+        self.queue.insert_for(request.priority, tenant, submitter, (request.since, key));
+        self.submitters.count_waiting(submitter, 1);
         *self.queued_needs.entry(request.need.clone()).or_default() += u64::from(request.ranks);
-        self.waiting.insert(key, Waiting { request, tenant, share });
+        self.waiting.insert(key, Waiting { request, tenant, submitter, share });
         self.changes += 1;
     }
 
@@ -127,7 +131,9 @@ impl<K: Copy + Ord> Scheduler<K> {
         let waiting = self.waiting.remove(key)?;
         self.changes += 1;
         self.returning.remove(key);
-        self.queue.remove(waiting.request.priority, waiting.tenant, waiting.request.since, *key);
+        let entry = (waiting.request.since, *key);
+        self.queue.remove_for(waiting.request.priority, waiting.tenant, waiting.submitter, entry);
+        self.submitters.count_waiting(waiting.submitter, -1);
         self.accounts.leave(waiting.tenant);
         if let Some(ranks) = self.queued_needs.get_mut(&waiting.request.need) {
             *ranks = ranks.saturating_sub(u64::from(waiting.request.ranks));
@@ -165,6 +171,7 @@ impl<K: Copy + Ord> Scheduler<K> {
 
     /// Records that a request holds this allocation from now on.
     pub fn start(&mut self, key: K, request: Request, shares: Vec<NodeShare>, now: Instant) {
+        let submitter = self.submitter_number(&key);
         self.leave(&key);
         self.end(&key, now);
         self.empty_earmarks();
@@ -173,6 +180,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         let tenant = self.accounts.name(&request.tenant, now);
         let share = self.share_of(&request);
         self.accounts.hold(tenant, share, now);
+        self.submitters.hold(submitter, share);
         for r in &mut self.reservations {
             r.future.take(&shares, &request.need);
         }
@@ -180,7 +188,17 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.changes += 1;
         self.running.insert(
             key,
-            Running { request, shares, started: now, ends, stopping: false, endless: false, tenant, share },
+            Running {
+                request,
+                shares,
+                started: now,
+                ends,
+                stopping: false,
+                endless: false,
+                tenant,
+                submitter,
+                share,
+            },
         );
     }
 
@@ -188,6 +206,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     pub fn begins(&mut self, key: &K, now: Instant) {
         if let Some(r) = self.running.get_mut(key) {
             r.started = now;
+            self.submitters.started(r.submitter);
             r.ends = r.request.max_runtime.map(|run| now + run);
             self.changes += 1;
         }
@@ -238,6 +257,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.misses.clear();
         self.accounts.hold(r.tenant, -r.share, now);
         self.accounts.leave(r.tenant);
+        self.submitters.release(r.submitter, r.share);
         Some(r)
     }
 
@@ -250,7 +270,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     pub fn take_back(&mut self, key: &K, now: Instant) {
         self.drop_earmark(key);
         if let Some(r) = self.end(key, now) {
-            self.enqueue(*key, r.request, now);
+            self.enqueue(*key, r.request, r.submitter, now);
         }
     }
 }

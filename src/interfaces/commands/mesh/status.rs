@@ -132,6 +132,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         ("containers", c.container_runtime.as_deref().map_or_else(|| "no runtime".into(), plain)),
         ("last seen", c.age_ms.map_or_else(|| "never".into(), |ms| format!("{} ago", brief(ms)))),
     ];
+    rows.extend(starling_model::report::caps::describe(&c.labels).map(|caps| ("tenant caps", plain(&caps))));
     rows.extend(c.energy.as_ref().map(|energy| ("electricity", energy.text())));
     rows.extend(c.energy.iter().flat_map(|energy| &energy.problems).map(|text| ("warning", plain(text))));
     rows.extend((!c.drivers.is_empty()).then(|| ("drivers", plain(&drivers::describe(&c.drivers)))));

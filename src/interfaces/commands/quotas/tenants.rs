@@ -80,6 +80,9 @@ pub struct SetArgs {
     /// Cancel its jobs when all of their GPUs have been idle for this long
     #[arg(long, value_name = "TIME|none")]
     pub stop_when_idle: Option<String>,
+    /// Let its submitters take turns, so that one person's many jobs do not hold up a teammate's
+    #[arg(long, value_name = "true|false", action = clap::ArgAction::Set, hide_possible_values = true)]
+    pub take_turns: Option<bool>,
 }
 
 fn keep(text: &str) -> Result<(PeerName, u64), String> {
@@ -129,6 +132,7 @@ fn body(args: &SetArgs) -> Result<Map<String, Value>, Failure> {
     }
     body.extend(args.guaranteed.map(|n| ("guaranteed".into(), json!(n))));
     body.extend(args.weight.map(|n| ("weight".into(), json!(n))));
+    body.extend(args.take_turns.map(|on| ("take_turns".into(), json!(on))));
     if !args.keep.is_empty() {
         let keep: Map<String, Value> = args.keep.iter().map(|(c, n)| (c.to_string(), json!(n))).collect();
         body.insert("keep".into(), Value::Object(keep));
@@ -149,7 +153,7 @@ async fn set(ctx: &CommandContext, args: &SetArgs) -> CommandResult {
     body.extend(idle.map(|time| ("stop_when_idle".into(), json!(time))));
     let sent = json_body(&Value::Object(body));
     let document: TenantDocument = ctx.client.send(Method::PUT, &path(&args.name), sent).await?;
-    let text = shown_with(ctx, &document, None, idle.map(idle_limit));
+    let text = shown_with(ctx, &document, None, idle.map(idle_limit), args.take_turns);
     Ok(Reply::new(&document, text))
 }
 
@@ -215,7 +219,11 @@ pub async fn tenant(ctx: &CommandContext, command: TenantCommand) -> CommandResu
         TenantCommand::Show { name } => {
             let document: WithFiles<TenantDocument> = ctx.client.get(&path(&name)).await?;
             let idle = document.stop_when_idle_ms.get(&name).map(|ms| idle_limit(Some(Span::millis(*ms))));
-            Ok(Reply::new(&document, shown_with(ctx, &document.quotas, on_disks(&document, &name), idle)))
+            let take_turns = document.take_turns.contains(&name).then_some(true);
+            Ok(Reply::new(
+                &document,
+                shown_with(ctx, &document.quotas, on_disks(&document, &name), idle, take_turns),
+            ))
         }
         TenantCommand::Set(args) => set(ctx, &args).await,
         TenantCommand::Remove { name } => {
@@ -296,7 +304,7 @@ fn row(t: &TenantDocument, has_idle_limit: bool) -> [String; 7] {
 }
 
 fn shown(ctx: &CommandContext, t: &TenantDocument) -> String {
-    shown_with(ctx, t, None, None)
+    shown_with(ctx, t, None, None, None)
 }
 
 fn shown_with(
@@ -304,6 +312,7 @@ fn shown_with(
     t: &TenantDocument,
     on_disks: Option<String>,
     idle: Option<String>,
+    take_turns: Option<bool>,
 ) -> String {
     let style = ctx.style;
     let mut text = String::new();
@@ -319,6 +328,12 @@ fn shown_with(
     }
     if let Some(idle) = idle {
         line("idle GPUs", idle);
+    }
+    if let Some(take_turns) = take_turns {
+        line(
+            "order",
+            if take_turns { "its submitters take turns" } else { "the oldest job goes first" }.into(),
+        );
     }
     if t.ledger.is_empty() {
         return text;

@@ -190,6 +190,7 @@ fn details(c: &ClusterDocument) -> Markup {
             dt { "Container runtime" } dd { (c.container_runtime.as_deref().unwrap_or("none")) }
             @if let Some(text) = c.gpu_sharing_text() { dt { "GPU sharing" } dd { (text) } }
             @if !c.drivers.is_empty() { dt { "Drivers" } dd { (drivers::describe(&c.drivers)) } }
+            @if let Some(caps) = starling_model::report::caps::describe(&c.labels) { dt { "Tenant caps" } dd { (caps) } }
             @if !c.volumes.is_empty() { dt { "Volumes" } dd { (c.volumes.join(", ")) } }
             dt { "Price" } dd { (format!("{:.2} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)) }
             dt { "Version" } dd { (c.version.as_deref().unwrap_or("unknown")) }

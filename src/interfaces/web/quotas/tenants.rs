@@ -126,6 +126,7 @@ pub async fn tenant(State(api): State<Api>, name: Result<PathSegment, ApiError>)
         );
         let quota = quota?;
         let usage = all.tenants.get(&name).cloned().unwrap_or_default();
+        let takes_turns = api::quotas::tenants::takes_turns(&api, &name).await?;
         let counted = html! { "counted " (ago(all.age_ms)) };
         let body = html! {
             div.head { h1 { "Tenant " (cut(&name, 80)) } }
@@ -134,7 +135,7 @@ pub async fn tenant(State(api): State<Api>, name: Result<PathSegment, ApiError>)
             (oversized(&name, quota.as_ref(), jobs.as_deref()))
             (tiles(&name, quota.as_ref(), &usage, jobs.as_deref(), week))
             div.pair {
-                (panel("Quota", &counted, resources(quota.as_ref(), &usage)))
+                (panel("Quota", &counted, resources(quota.as_ref(), &usage, takes_turns)))
                 (panel("Clusters", &counted, clusters(quota.as_ref(), &usage)))
             }
         };
@@ -208,7 +209,7 @@ fn tiles(
     }
 }
 
-fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
+fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage, takes_turns: bool) -> Markup {
     let (gpus, storage) = limits(quota);
     let limits = quota.and_then(|quota| quota.limits.as_ref());
     // Clusters count these only for tenants with a quota.
@@ -254,6 +255,7 @@ fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
         } @else if storage.is_none() {
             p.soft { "This tenant has no quota. An administrator sets one with " code { "starling tenant set" } "." }
         }
+        @if takes_turns { p.soft { "The tenant's submitters take turns: whoever holds the least at a cluster goes first there." } }
     }
 }
 

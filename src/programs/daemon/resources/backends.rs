@@ -245,6 +245,7 @@ pub(crate) fn reported_labels(
     if !settings.extra.jobs.keep_queuing || settings.extra.native_queue.allocations == 0 {
         labels::forbid_keep_queuing(&mut all);
     }
+    starling_model::report::caps::write(&settings.extra.tenant_caps, &mut all);
     for (name, volume) in &settings.extra.volumes {
         labels::describe_volume(&mut all, name, volume.is_local());
     }

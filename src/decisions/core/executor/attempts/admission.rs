@@ -141,13 +141,15 @@ impl Executor {
     ) {
         let spec = &record.spec;
         let is_cleared = self.is_cleared(&key);
+        let request = self.request_of(spec, &record.birth, cx.now.mono);
+        let capped = self.within_caps(&key, &request);
         let is_allocated = self.forget_allocation(cx, key);
         if is_allocated && !self.sched.running().contains_key(&key) {
             self.book_allocation(
                 cx,
                 gates.reservations,
                 key,
-                self.request_of(spec, &record.birth, cx.now.mono),
+                capped.clone().unwrap_or_else(|| request.clone()),
             );
         }
         let held = self.offers.get(&key.job).is_some_and(|g| g.epoch == key.epoch);
@@ -157,11 +159,12 @@ impl Executor {
         let offered = self.sched.running().get(&key).map(|running| running.shares.clone());
         let shares = if !held {
             // The offer expired or this peer restarted, so the job must fit into what is free now.
-            self.sched.fit_now(&request, cx.now.mono)
+            self.sched.fit_now(capped.as_ref().unwrap_or(&request), cx.now.mono)
         } else if is_allocated {
             offered
         } else {
-            self.spread(key, spec, cx.now.mono).or_else(|| self.off_idle_rentals(cx, key)).or(offered)
+            let better = self.spread(key, spec, cx.now.mono).or_else(|| self.off_idle_rentals(cx, key));
+            better.filter(|shares| self.exceeds_cap(cx, &key, spec, &request, shares).is_none()).or(offered)
         };
         if held {
             // The offered capacity now belongs to the attempt.
@@ -185,7 +188,8 @@ impl Executor {
         } else if shares.is_none() {
             Some("its capacity was given to other jobs".into())
         } else {
-            gates.quota.refuses(self, &key, spec, binding)
+            let over_cap = self.exceeds_cap(cx, &key, spec, &request, shares.as_deref().unwrap_or_default());
+            over_cap.or_else(|| gates.quota.refuses(self, &key, spec, binding))
         };
         let shares = if held || refusal.is_none() { shares.unwrap_or_default() } else { Vec::new() };
         let is_unlimited = starling_model::spec::grace::is_unlimited(spec)
@@ -211,6 +215,7 @@ impl Executor {
             self.book(key, request, &row, cx.now.mono);
         }
         self.attempts.insert(key, Attempt::new(row, cx.now));
+        self.name_submitter(gates.quota, &key);
         self.report_dirty = true;
         if let Some(why) = refusal {
             if is_allocated {
@@ -255,6 +260,7 @@ impl Executor {
         if starling_model::spec::grace::is_unlimited(&record.spec) {
             starling_model::spec::grace::unlimit(&mut start.spec);
         }
+        self.confine_to_caps(&mut start);
         let now = cx.now.wall;
         if let Some(attempt) = self.attempts.get_mut(&key) {
             attempt.start_sent_at.get_or_insert(now);

@@ -76,11 +76,22 @@ pub(crate) struct AllocationRow {
     /// The time until which the cluster's own scheduler was told to hold the allocation back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub begin: Option<WallTime>,
+    /// What the allocation counts against its tenant's caps, if there were any when it was made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counted: Option<CountedGpus>,
+}
+
+/// The GPUs that an allocation may get.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CountedGpus {
+    /// Thousandths of a GPU.
+    pub milli: u64,
+    pub models: Vec<String>,
 }
 
 impl AllocationRow {
     pub fn new(birth: Birth, epoch: Epoch) -> Self {
-        Self { birth, epoch, checkpoint: None, is_cleared: false, finality: None, begin: None }
+        Self { birth, epoch, checkpoint: None, is_cleared: false, finality: None, begin: None, counted: None }
     }
 }
 
@@ -277,5 +288,17 @@ impl Allocations {
     /// Whether capacity must not be offered for this request before its allocation has started.
     pub fn is_pending(&self, key: &AttemptKey) -> bool {
         self.stage(key).is_some_and(|stage| stage.is_open() && stage != Stage::Started)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counted_gpus_keep_their_format() {
+        let text = r#"{"milli":2000,"models":["H100-80G"]}"#;
+        let counted: CountedGpus = serde_json::from_str(text).expect("it is read");
+        assert_eq!(serde_json::to_string(&counted).expect("it is written"), text);
     }
 }

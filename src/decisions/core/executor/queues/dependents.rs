@@ -253,11 +253,13 @@ impl Executor {
             let siblings = own().filter(|other| other.parents == new.parents).map(amount);
             shortfall(room.ceiling, siblings.fold(Amount::ZERO, Amount::plus), amount(new)).is_none()
         });
-        fits_quota && self.sched.buffer().0 == 0 && self.has_early_slot(tenant, now)
+        // A job that cannot start yet must not take its tenant's cap from those that can.
+        fits_quota && !self.has_cap(tenant) && self.sched.buffer().0 == 0 && self.has_early_slot(tenant, now)
     }
 
     pub(crate) fn first_in_line(&self, now: Instant) -> Option<&Request> {
-        self.sched.in_order(now).next().and_then(|key| self.sched.request(&key))
+        let mut order = self.sched.in_order(now).take(self.sched.config().depth);
+        order.find(|key| !self.sched.is_capped(key)).and_then(|key| self.sched.request(&key))
     }
 
     /// Whether queueing this request would undo Starling's priorities and fair shares, at a cluster where Starling
@@ -321,6 +323,7 @@ impl Executor {
                         .is_some_and(|stage| stage.is_submitted() || stage == Stage::Cancelled)
             };
             let must_go = !follower.parents.iter().all(|(key, _)| is_here(key))
+                || self.has_cap(&follower.request.tenant)
                 || self.would_overtake(&follower.request, first.as_ref(), now);
             let has_parents = !follower.parents.is_empty();
             let candidate = self.dependents.candidates.get_mut(&job);

@@ -158,6 +158,7 @@ impl Executor {
         parents.extend(allocation.follows);
         set_queued_behind(&mut start, &parents);
         if allocation.add_clearance(&mut start) {
+            self.confine_to_caps(&mut start);
             cx.backend(BackendCommand::Start(start));
         }
     }
@@ -294,7 +295,10 @@ impl Executor {
             let is_allowed = self.requests.get(&key.job).is_some_and(|waiting| room.lets(&waiting.claim));
             if !self.sched.may_delegate(&key, now) {
                 self.withdraw_allocation(cx, key);
-            } else if is_allowed && let Some(request) = self.sched.request(&key).cloned() {
+            } else if is_allowed
+                && let Some(request) = self.sched.request(&key).cloned()
+                && let Some(request) = self.within_caps(&key, &request)
+            {
                 self.book_allocation(cx, gates.reservations, key, request);
                 self.offer_held_room(cx, gates.leases, key);
             }

@@ -21,7 +21,7 @@ const STAGED_BYTES_MAX: u64 = 4 << 30;
 /// A tenant has the cluster to itself once no other has asked for this long.
 const ALONE_AFTER: Span = Span::secs(86_400);
 /// One round considers this many requests without an allocation.
-const CANDIDATES_MAX: usize = 1_024;
+pub(super) const CANDIDATES_MAX: usize = 1_024;
 
 /// Notices whether several tenants use the cluster. Its own scheduler would not share it fairly among them.
 #[derive(Debug, Default)]
@@ -31,14 +31,14 @@ pub(crate) struct TenantMix {
 }
 
 /// Whether two jobs are of one kind, which means that they wait for the same nodes.
-fn is_same_kind(a: &Request, b: &Request) -> bool {
+pub(super) fn is_same_kind(a: &Request, b: &Request) -> bool {
     (&a.tenant, a.priority, a.ranks, a.need.gpus, &a.need.pools)
         == (&b.tenant, b.priority, b.ranks, b.need.gpus, &b.need.pools)
 }
 
 impl Executor {
     /// The limit that keeps this request out of the queue, if any.
-    fn limit_for(&self, cx: &Context, key: &AttemptKey) -> Option<String> {
+    pub(super) fn limit_for(&self, cx: &Context, key: &AttemptKey) -> Option<String> {
         let limits = self.allocations.queue?.limits;
         let request = self.sched.request(key)?;
         // A withdrawal frees no slot until it is done, as a crash can undo it.
@@ -46,6 +46,15 @@ impl Executor {
             self.allocations.all.iter().filter(|(_, a)| a.stage.is_open() || a.stage == Stage::Withdrawing);
         if counted.clone().count() >= limits.allocations as usize {
             return Some(format!("native_queue.allocations is {}", limits.allocations));
+        }
+        // A teammate may come at any time, and would queue behind all of them.
+        if self.sched.submitter(key).is_some()
+            && self.sched.waits_for(key)
+            && counted.clone().filter(|(other, _)| self.are_alike(key, other)).count() >= PER_KIND
+        {
+            return Some(format!(
+                "{PER_KIND} jobs like it wait there, and its tenant's submitters take turns"
+            ));
         }
         if let Some(most) = limits.per_tenant {
             let own = counted.filter(|(_, a)| a.row.birth.tenant == request.tenant).count();
@@ -107,7 +116,6 @@ impl Executor {
     /// Asks the job's coordinator for a permit to submit an allocation for this request, if it may queue.
     fn begin_allocation(&mut self, cx: &Context, key: AttemptKey) {
         let Some(waiting) = self.requests.get(&key.job) else { return };
-        let birth = &waiting.claim.birth;
         let now = cx.now.mono;
         // The groups of a job must start together, which separate queues cannot arrange.
         if !waiting.terms.gathers
@@ -117,9 +125,16 @@ impl Executor {
             && self.limit_for(cx, &key).is_none()
             && cx.members().has(&waiting.coordinator, Feature::NativeQueues)
             && self.sched.may_delegate(&key, now)
+            && !self.gives_way(&key)
         {
-            let row = AllocationRow::new(birth.clone(), key.epoch);
+            let mut row = AllocationRow::new(waiting.claim.birth.clone(), key.epoch);
             let line = waiting.terms.line.map(|line| line.id);
+            if self.has_cap(&row.birth.tenant) {
+                row.counted = self.count_allocation(cx, &key);
+                if row.counted.is_none() {
+                    return;
+                }
+            }
             self.allocations.all.insert(key, Allocation { line, ..Allocation::new(row, Stage::Asking, now) });
         }
     }
@@ -194,6 +209,9 @@ impl Executor {
         let mut outside: Vec<Request> = Vec::new();
         let first = self.first_in_line(now).cloned();
         for key in order {
+            if self.sched.is_capped(&key) {
+                continue;
+            }
             let Some(request) = self.sched.request(&key) else { continue };
             let level = self.allocations.contention.level(&request.need, now);
             let is_new = !self.allocations.all.contains_key(&key);
@@ -202,6 +220,7 @@ impl Executor {
             let is_invited = is_next
                 && self.allocations.invited.contains(&key.job)
                 && self.tenants.len() <= 1
+                && !self.sched.has_teammates(&request.tenant)
                 && !self.would_overtake(request, first.as_ref(), now);
             if is_next && !is_invited {
                 outside.push(request.clone());
@@ -223,7 +242,7 @@ impl Executor {
     }
 
     /// Whether the tenant's quota would let this request run beside all of the tenant's allocations here.
-    fn quota_covers_another(&self, key: &AttemptKey) -> bool {
+    pub(super) fn quota_covers_another(&self, key: &AttemptKey) -> bool {
         let Some(claim) = self.requests.get(&key.job).map(|waiting| &waiting.claim) else { return false };
         let Some(room) = self.room.limiting(claim) else { return true };
         let queued = (self.allocations.open())

@@ -34,6 +34,10 @@ impl Executor {
         for key in self.overtaking_scripts(now) {
             self.withdraw_allocation(cx, key);
         }
+        for key in self.count_caps(None) {
+            self.withdraw_allocation(cx, key);
+        }
+        let turns = self.keep_turns(cx);
         self.leave_taken_racks(cx);
         let mut stalled = self.pending_attempts(PROMPT_START, cx.now.wall);
         stalled.extend(self.allocations.open().filter(|(_, a)| a.is_stalled(now)).map(|(key, _)| *key));
@@ -45,9 +49,11 @@ impl Executor {
         if self.allocations.is_enabled() && self.closed_for(cx.disk_full, gates.quota).is_none() {
             self.fill_slots(cx);
         }
-        // The oldest job hears first, so that it is also submitted first.
+        // The oldest job, or the one whose turn it is, hears first, so that it is also submitted first.
         let mut keys: Vec<AttemptKey> = self.allocations.all.keys().copied().collect();
-        keys.sort_by_key(|key| self.sched.request(key).map(|r| (std::cmp::Reverse(r.priority), r.since)));
+        keys.sort_by_key(|key| {
+            self.sched.request(key).map(|r| (std::cmp::Reverse(r.priority), turns.get(key), r.since))
+        });
         for key in keys {
             let news = self.allocation_news(&key, now);
             let Some(allocation) = self.allocations.all.get_mut(&key) else { continue };

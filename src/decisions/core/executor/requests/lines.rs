@@ -28,6 +28,8 @@ struct DormantJobs {
     since: (i64, i64),
     /// What each of them asks for.
     request: Request,
+    /// The jobs' submitter, if it takes turns with others.
+    submitter: Option<String>,
 }
 
 impl DormantJobs {
@@ -62,6 +64,7 @@ impl DormantLines {
         job: JobId,
         line: &Line,
         request: &Request,
+        submitter: Option<&str>,
         now: Instant,
     ) -> bool {
         let key = (coordinator.clone(), line.id);
@@ -73,7 +76,8 @@ impl DormantLines {
         let jobs = line.dormant.into();
         if jobs > 0 && self.dormant_jobs.len() < LINES_MAX {
             let since = (since(now, line.first_waited), since(now, line.last_waited));
-            self.dormant_jobs.insert(key, DormantJobs { jobs, since, request: request.clone() });
+            let submitter = submitter.map(str::to_owned);
+            self.dormant_jobs.insert(key, DormantJobs { jobs, since, request: request.clone(), submitter });
         }
         before != jobs
     }
@@ -127,24 +131,44 @@ impl DormantLines {
 
     /// Estimates the dormant jobs ahead of a job, of which `rank` are in its own line. They are the jobs of a higher
     /// priority, the older jobs of its tenant, and up to as many again for each other tenant, since tenants take turns.
-    pub fn ahead(&self, own: Option<&LineKey>, (tenant, priority): (&str, u8), since: i64, rank: u64) -> u64 {
+    /// Submitters who take turns count among themselves as tenants do.
+    pub fn ahead(
+        &self,
+        own: Option<&LineKey>,
+        (tenant, submitter, priority): (&str, Option<&str>, u8),
+        since: i64,
+        rank: u64,
+    ) -> u64 {
         let mut higher = 0;
         let mut older = rank;
         let mut others = BTreeMap::<&str, u64>::new();
+        let mut teammates = BTreeMap::<Option<&str>, u64>::new();
         for (_, rest) in self.dormant_jobs.iter().filter(|(key, _)| Some(*key) != own) {
             match rest.request.priority.cmp(&priority) {
                 std::cmp::Ordering::Greater => higher += rest.jobs,
-                std::cmp::Ordering::Equal if rest.request.tenant == tenant => older += rest.older_than(since),
+                std::cmp::Ordering::Equal if rest.request.tenant == tenant => {
+                    if rest.submitter.as_deref() == submitter {
+                        older += rest.older_than(since);
+                    } else {
+                        *teammates.entry(rest.submitter.as_deref()).or_default() += rest.jobs;
+                    }
+                }
                 std::cmp::Ordering::Equal => *others.entry(&rest.request.tenant).or_default() += rest.jobs,
                 std::cmp::Ordering::Less => {}
             }
         }
+        let older = older + teammates.into_values().map(|jobs| jobs.min(older)).sum::<u64>();
         higher + older + others.into_values().map(|jobs| jobs.min(older)).sum::<u64>()
     }
 
     /// Like `ahead`, for the last job of a line that has dormant jobs.
     pub fn ahead_of_last(&self, key: &LineKey) -> Option<u64> {
-        let DormantJobs { jobs, since, request } = self.dormant_jobs.get(key)?;
-        Some(self.ahead(Some(key), (&request.tenant, request.priority), since.1, jobs - 1))
+        let DormantJobs { jobs, since, request, submitter } = self.dormant_jobs.get(key)?;
+        Some(self.ahead(
+            Some(key),
+            (&request.tenant, submitter.as_deref(), request.priority),
+            since.1,
+            jobs - 1,
+        ))
     }
 }

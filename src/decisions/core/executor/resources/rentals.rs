@@ -19,8 +19,9 @@ use starling_protocol::api::{AttemptKey, Output};
 use starling_protocol::data::DataCommand;
 use starling_protocol::message::Terms;
 use starling_protocol::on_demand::{Demand, PoolDemand, PoolTrouble, rental_part};
-use starling_scheduler::books::Need;
+use starling_scheduler::books::{Need, models_of};
 use starling_scheduler::schedule::Request;
+use starling_scheduler::schedule::caps::charge_of;
 
 use super::rental_plan::{Budget, Plan, Supply, Unplaced};
 use crate::executor::requests::QueuedRequest;
@@ -221,6 +222,7 @@ impl Executor {
             *alike.entry(&request.need).or_default() += jobs * u64::from(request.ranks);
         }
         let mut planned = BTreeMap::<&str, Amount>::new();
+        let mut caps = self.sched.caps().clone();
         let mut ranks = 0;
         for (job, waiting, request, jobs) in &queue {
             let QueuedRequest { claim, terms, .. } = waiting;
@@ -235,6 +237,7 @@ impl Executor {
                     break;
                 }
                 let unplaced = alike.entry(&request.need).or_default();
+                let Some(request) = &caps.narrow(&waiting.key(*job), request) else { break };
                 // Only as many ranks share a machine as the tenant's quota lets run at once.
                 let allowed = quota.and_then(|(room, _)| {
                     let left =
@@ -259,6 +262,7 @@ impl Executor {
                 }
                 ranks += u64::from(request.ranks);
                 *unplaced -= u64::from(request.ranks);
+                caps.charge(&request.tenant, models_of(&request.need), charge_of(request));
                 if let Some((_, amount)) = quota {
                     *of_tenant = of_tenant.plus(amount);
                 }

@@ -56,6 +56,8 @@ impl Executor {
         self.note_elsewhere(cx);
         gates.reservations.ready_promises(cx, &mut self.sched);
         let limits = self.quota_room(gates.leases, gates.quota);
+        self.count_caps(None);
+        self.note_turns(gates.quota, &limits, now);
         let follows = |key: &AttemptKey| {
             self.requests.get(&key.job).is_some_and(|waiting| self.follows_own_attempt(&waiting.claim))
         };
@@ -97,6 +99,7 @@ impl Executor {
                 && !awaits_earlier
                 && (waiting.terms.token || line.is_none_or(|line| !stalled.contains(&line)))
                 && !self.moves.passes_quota_on(&waiting.claim.birth.tenant, key)
+                && self.turns.kept_from(&limits, waiting).is_none()
                 && !(takes_quota && allocations.stage(key).is_some_and(|stage| stage.is_submitted()))
         };
         let may = |key: &AttemptKey| {

@@ -37,7 +37,7 @@ impl Executor {
         let key = waiting.key(job);
         let bound = self.sched.place_at_most(waiting.claim.priority);
         let line = waiting.line();
-        let of = (waiting.claim.birth.tenant.as_str(), waiting.claim.priority);
+        let of = (waiting.claim.birth.tenant.as_str(), waiting.submitter(), waiting.claim.priority);
         let since = lines::since(waiting.heard, waiting.terms.waited);
         // Dormant jobs have no request of their own and wait behind an equal job's, so the first request is ahead of
         // them all.
@@ -64,6 +64,13 @@ impl Executor {
                 prospects.waits = format!("tenant {tenant}: {lack}");
             }
         }
+        let cap = self.cap_text(&key);
+        if let Some(cap) = &cap {
+            prospects.starts_in = None;
+            if !waiting.terms.gathers && self.room.lacks(&waiting.claim).is_none() {
+                prospects.waits.clone_from(cap);
+            }
+        }
         if prospects.waits.is_empty() && self.sched.buffered(&key) {
             prospects.waits = self.buffer_words();
         }
@@ -81,8 +88,10 @@ impl Executor {
         prospects.drain_cost = self.sched.drain_cost(&key, cx.now.mono);
         prospects.reserved = reservations.reserved_against(cx.now.mono, &self.sched, &key);
         if prospects.reserved.is_empty() {
-            prospects.reserved = self
-                .limit_text(cx, &key)
+            prospects.reserved = cap
+                .filter(|cap| *cap != prospects.waits)
+                .or_else(|| self.turn_text(&key))
+                .or_else(|| self.limit_text(cx, &key))
                 .or_else(|| self.unsuitable_text(cx, &job))
                 .or_else(|| self.racks_text(&key))
                 .unwrap_or_default();

@@ -18,7 +18,7 @@ use starling_scheduler::schedule::Request;
 use crate::executor::attempts::attempt::Phase;
 use crate::executor::files::prefetch::PrefetchNews;
 use crate::executor::queues::allocation::Stage;
-use crate::executor::requests::{QueuedRequest, lines};
+use crate::executor::requests::{QueuedRequest, lines, submitter_in};
 use crate::executor::resources::{racks, rentals};
 use crate::executor::{Context, Executor, Gates, STILL_RECORDING, Timer, USAGE_KEY};
 use crate::members::Members;
@@ -102,8 +102,12 @@ impl Executor {
             self.release_held_room(cx, key);
         }
         let blocked = !self.offers.contains_key(&job) && self.is_blocked(&job, &terms);
-        let differs =
-            |w: &QueuedRequest| w.claim != claim || w.terms.token != terms.token || w.blocked != blocked;
+        let differs = |w: &QueuedRequest| {
+            w.claim != claim
+                || w.terms.token != terms.token
+                || w.blocked != blocked
+                || w.submitter() != submitter_in(&terms)
+        };
         let changed = self.requests.get(&job).is_none_or(differs);
         let old = self.take_request(&job);
         if let Some(old) = &old {
@@ -124,7 +128,7 @@ impl Executor {
         let woke = terms.line.is_some_and(|line| self.lines.head(&(from.clone(), line.id)).is_some());
         let arrived = if woke { now - terms.waited.min(WAITED_MAX) } else { now };
         if let Some(line) = &terms.line {
-            self.report_dirty |= self.lines.join(&from, job, line, &request, now);
+            self.report_dirty |= self.lines.join(&from, job, line, &request, submitter_in(&terms), now);
         }
         let (arrived, prospects, place, own_victims) = match old {
             Some(old) => (old.arrived, old.prospects, old.place, old.own_victims),
@@ -183,6 +187,7 @@ impl Executor {
 
     fn enqueue(&mut self, key: AttemptKey, request: Request, now: Instant) {
         self.sched.join(key, request, now);
+        self.sched.set_submitter(&key, self.requests.get(&key.job).and_then(QueuedRequest::submitter));
         if key.epoch.0 > 1 {
             self.sched.returns(key);
             self.sched.avoid(key, self.failures.nodes_of(&key.job));
@@ -316,6 +321,9 @@ impl Executor {
         if !fits(&cx.cfg.nodes) && !fits(&self.rentals.with_spare(cx.cfg.nodes.clone())) {
             return Some("does not fit this cluster even when it is empty".into());
         }
+        if let Some(why) = self.cap_refuses(cx, claim, &resources) {
+            return Some(why);
+        }
         if !self.rentals.has_pools()
             && self.sched.beyond_buffer(&self.queue_entry(cx, claim, &Terms::default()), claim.epoch.0 > 1)
         {
@@ -402,6 +410,7 @@ impl Executor {
         self.handle_request_slice(cx, gates);
         self.queue_changed(cx, gates);
         self.tell_first(cx, gates.reservations);
+        self.announce_turns(cx, gates.quota);
         self.tend_dependents(cx);
         self.tend_allocations(cx, gates);
         self.plan_rentals_soon(cx);

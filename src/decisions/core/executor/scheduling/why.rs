@@ -1,6 +1,7 @@
 //! Explains to users, in words and figures, why each placement request in this cluster's queue is waiting.
 
 use starling_base::JobId;
+use starling_model::cause::Cause;
 use starling_model::report::Liveness;
 use starling_protocol::api::{ClaimView, Look};
 use starling_scheduler::placement::Reason;
@@ -114,6 +115,12 @@ impl Executor {
         }
         if let Some(lack) = shared.limits.lacks(&w.claim) {
             return format!("it waits for the quota of tenant {}: {lack}", w.claim.birth.tenant);
+        }
+        if let Some(why) = self.cap_text(&w.key(*job)) {
+            return why;
+        }
+        if self.turns.kept_from(&shared.limits, w).is_some() {
+            return format!("{}: the quota is kept for the one who is next", Cause::Turn.words());
         }
         if w.blocked {
             let first = self.prefetches.missing(job).first().map(|part| part.words(mesh.now.wall));

@@ -38,6 +38,8 @@ enum Class<'a, R> {
 /// The job is `stranded` if a majority of its replicas is lost. `lacks_code` says why its code is unavailable, if so. A
 /// job that has run before, or that has a change under way, has state of its own and is in no line.
 ///
+/// A line wakes in order of age, so each `submitter` who takes turns has lines of its own.
+///
 /// The line's id hashes the replicas up to the coordinator. A change of liveness therefore changes the coordinator of
 /// all jobs of a line or of none, and it is enough to look at the first of them. A dormant job that is stranded changes
 /// its line when it wakes.
@@ -49,6 +51,7 @@ pub(super) fn line_of(
     stranded: bool,
     lacks_code: Option<&str>,
     deferral: Option<&Deferral>,
+    submitter: Option<&str>,
     now: WallTime,
 ) -> Option<LineChoice> {
     if !is_plain(record) || waits_alone(record) {
@@ -76,7 +79,10 @@ pub(super) fn line_of(
     let homes = record.homes();
     let passed_over =
         homes.iter().position(|replica| Some(&replica.peer) == coordinator).unwrap_or(homes.len());
-    let family = hash(&(&class, &homes[..passed_over], coordinator))?;
+    let mut family = hash(&(&class, &homes[..passed_over], coordinator))?;
+    if let Some(submitter) = submitter {
+        family = hash(&(family, submitter))?;
+    }
     let size = Size::of(spec);
     Some(match class {
         Class::Capacity(_) => LineChoice {

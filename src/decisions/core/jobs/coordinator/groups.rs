@@ -234,6 +234,7 @@ impl Coordinator {
                 {
                     terms.waited = Span::millis(cx.now.wall.0.saturating_sub(record.submitted_at.0));
                     terms.card = quota.card_of(&record.spec.tenant);
+                    let terms = quota.with_submitter(&record.spec, terms);
                     let terms = super::renter::with_preferences(cx, &cluster, &record.spec, terms);
                     cx.send(cluster, Message::ClaimWith { claim: Box::new(claim), terms }, false);
                 }

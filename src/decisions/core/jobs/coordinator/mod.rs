@@ -202,8 +202,16 @@ impl Coordinator {
         let coordinator = cx.members().coordinator_of(&record);
         let lacks_code = lacks_code(cx, &record);
         let code = lacks_code.as_deref();
-        let line =
-            class::line_of(&record, coordinator.as_ref(), stranded, code, deferral.as_ref(), cx.now.wall);
+        let submitter = quota.submitter_of(&record.spec);
+        let line = class::line_of(
+            &record,
+            coordinator.as_ref(),
+            stranded,
+            code,
+            deferral.as_ref(),
+            submitter,
+            cx.now.wall,
+        );
         self.note_cohort(cx, &job, line);
         let line = if self.was_queued(&job) { None } else { line };
         let line = self.choose_line(job, line, cx.now.mono);

@@ -7,6 +7,7 @@
 
 use starling_base::{Epoch, WallTime};
 use starling_model::Outcome;
+use starling_model::cause::Cause;
 use starling_model::files::staging::{Part, PartKind, PartState};
 use starling_model::mesh::feature::Feature;
 use starling_model::record::attempts::stop_cause::StopCause;
@@ -15,6 +16,7 @@ use starling_model::spec::{JobSpec, Run};
 use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_protocol::on_demand::is_rental;
 use starling_protocol::prefetch::Needs;
+use starling_scheduler::placement::estimate::RUN_ASSUMED;
 use starling_scheduler::placement::{Ask, Pick};
 
 use super::lines::DormantPosition;
@@ -123,14 +125,15 @@ pub(super) fn request_for(record: &JobRecord, epoch: Epoch) -> Claim {
 
 /// The terms that follow from the job alone.
 pub(super) fn terms_for(spec: &JobSpec, quota: &Quota) -> Terms {
-    Terms {
+    let terms = Terms {
         preemptible: spec.may_be_preempted(),
         card: quota.card_of(&spec.tenant),
         loose: spec.nodes > 1 && !spec.is_sync_gang(),
         needs: Needs::with_unawaited(Needs::of(spec), spec),
         gpu_share: spec.requirements.gpu_share,
         ..Terms::default()
-    }
+    };
+    quota.with_submitter(spec, terms)
 }
 
 impl Coordinator {
@@ -408,6 +411,10 @@ impl Coordinator {
         sent.was_queued |= sent.has_failed() || sent.is_queued();
         let asks =
             sent.wants_permit() || before != (sent.was_queued, sent.has_failed(), sent.starts_promptly());
+        if Cause::of_wait(&prospects.waits) == Some(Cause::Cap) {
+            // The cluster's report may show free GPUs, but one of the tenant's jobs there has to end first.
+            prospects.starts_in = Some(RUN_ASSUMED);
+        }
         let queued = prospects.staging.is_empty();
         sent.prospects = prospects;
         let waits = !awake.offers.is_empty() || victims || first || asks || has_rental_news;

@@ -49,11 +49,11 @@ impl Coordinator {
     }
 
     /// Counts a refusal against a cluster, unless it is one that a healthy cluster gives: it is still recording the
-    /// job's last attempt, its nodes are cordoned, or the tenant's share is used up.
+    /// job's last attempt, its nodes are cordoned, the tenant's share is used up, or its cap is too small.
     pub fn strike_for_refusal(&mut self, cx: &mut Context, cluster: &PeerName, why: &str) {
         if !matches!(
             Cause::of_start(why),
-            Some(Cause::StillRecording | Cause::NodesCordoned | Cause::ShareUsed)
+            Some(Cause::StillRecording | Cause::NodesCordoned | Cause::ShareUsed | Cause::CapTooSmall)
         ) {
             self.strike(cx, cluster, false);
         }

@@ -50,7 +50,8 @@ impl Likeness {
         }
         let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();
         let code = spec.code().map(|_| (record.files.tree(Role::Code), record.parent()));
-        let cohort = hash(&(request(spec), record.homes(), after, record.held.is_some(), code))?;
+        let cohort =
+            hash(&(request(spec), record.homes(), after, record.held.is_some(), code, &spec.submitted_by))?;
         Some(Self {
             cohort: NonZeroU64::new(cohort)?,
             size: Size::of(spec),
@@ -121,6 +122,7 @@ pub(crate) fn request(spec: &JobSpec) -> impl Serialize + '_ {
         reserve: _,
         warn: _,
         hold: _,
+        // The caller adds this one, which counts only where submitters take turns.
         submitted_by: _,
     } = spec;
     let program = (*run == Run::Image, placement_script(spec), image, image_digest);

@@ -17,7 +17,7 @@ use super::*;
 
 impl Mesh {
     /// Gives a cluster a queue of its own, and other users so many of its eight GPUs.
-    fn share(&mut self, peer: &str, gpus: u32, limits: NativeQueueConfig) {
+    pub(super) fn share(&mut self, peer: &str, gpus: u32, limits: NativeQueueConfig) {
         let queue = NativeQueue { limits, pending_max: Span::secs(20) };
         self.input(&name(peer), Input::Data(DataEvent::NativeQueue(queue)));
         let others = vec![Held { node: 0, gpus, cpus: MilliCpu(0), memory: Bytes(0), shares: (0, 0) }];
@@ -25,7 +25,7 @@ impl Mesh {
         self.input(&name(peer), Input::Backend(BackendEvent::Cluster(Box::new(state))));
     }
 
-    fn busy(peers: &[&str]) -> Self {
+    pub(super) fn busy(peers: &[&str]) -> Self {
         let mut mesh = Mesh::new(&peers.iter().map(|peer| (*peer, 8)).collect::<Vec<_>>());
         for peer in peers {
             mesh.share(peer, 8, NativeQueueConfig::default());
@@ -85,7 +85,7 @@ impl Mesh {
     }
 
     /// The cluster's scheduler gives nodes to all of its allocations.
-    fn start_allocations(&mut self, peer: &str) {
+    pub(super) fn start_allocations(&mut self, peer: &str) {
         for key in self.sites[&name(peer)].queued.clone() {
             let staging = Box::new(Staging {
                 parts: vec![Part::needed(PartKind::Room, "here").there(None)],

@@ -1,6 +1,6 @@
 //! Documents about tenants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -152,6 +152,9 @@ pub struct WithFiles<T> {
     /// The tenants whose `stop_when_idle` cannot be read at the moment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stop_when_idle_unreadable: Vec<String>,
+    /// The tenants whose submitters take turns.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub take_turns: BTreeSet<String>,
 }
 
 impl From<Amount> for AmountDocument {

@@ -82,13 +82,14 @@ pub async fn of_kind(ctx: &CommandContext, kind: &str) -> Result<Exported, Failu
                 quotas: TenantList { tenants },
                 stop_when_idle_ms,
                 stop_when_idle_unreadable,
+                take_turns,
                 ..
             } = client.get("/v1/tenants").await?;
             let pool = client.get("/v1/pool").await?;
             // A tenant whose idle limit could not be read is left out, because applying it would remove that limit.
             found.partial = !stop_when_idle_unreadable.is_empty();
             let tenants = tenants.into_iter().filter(|one| !stop_when_idle_unreadable.contains(&one.tenant));
-            let tenants = tenants.filter_map(|tenant| Tenant::of(tenant, &stop_when_idle_ms));
+            let tenants = tenants.filter_map(|tenant| Tenant::of(tenant, &stop_when_idle_ms, &take_turns));
             found.objects.extend(tenants.map(|tenant| (tenant.name.clone(), tenant.yaml(&pool))));
         }
         dataset::KIND => {

@@ -1,7 +1,7 @@
 //! Reads, writes and plans objects of the kind `Tenant` for `starling apply`. An object is a tenant's whole quota, so a
 //! limit that the file leaves out is lifted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::Method;
 use serde_json::{Value as Json, json};
@@ -32,9 +32,10 @@ pub const KEYS: &[&str] = &[
     "grace",
     "keep",
     "stop_when_idle",
+    "take_turns",
 ];
 /// The keys that are stored apart from the tenant's quota record, and can be set without one.
-const APART: [&str; 2] = ["storage", "stop_when_idle"];
+const APART: [&str; 3] = ["storage", "stop_when_idle", "take_turns"];
 const FAMILIAR: &[(&str, &str)] =
     &[("reset_hours", "run `starling tenant set NAME --reset-hours` once instead")];
 const MS_PER_HOUR: f64 = 3_600_000.0;
@@ -45,6 +46,7 @@ pub struct Tenant {
     pub limits: Option<Limits>,
     storage: Option<Bytes>,
     idle_ms: Option<u64>,
+    take_turns: bool,
     /// The keys that its file has.
     written: Vec<&'static str>,
 }
@@ -67,13 +69,14 @@ pub fn read(mut fields: Fields, m: &mut Mistakes) -> Option<Tenant> {
         keep: fields.take("keep", m).map(|field| keep(field, m)).unwrap_or_default(),
     };
     let idle_ms = fields.take("stop_when_idle", m).and_then(|field| grace(field, m)?).map(Span::as_millis);
+    let take_turns = fields.take("take_turns", m).and_then(|field| field.flag(m)).unwrap_or(false);
     fields.finish(m, &keys(KEYS), FAMILIAR);
     // `borrow` counts from the guarantee, which the resource pool may set. Then only `plan` knows the ceiling.
     if let Some(want) = (Limits { borrow: guaranteed.and(borrow), ..limits.clone() }).mistake() {
         m.add(Mistake { key: String::new(), line: None, value: None, want });
     }
     let has_record = written.is_empty() || written.iter().any(|key| !APART.contains(key));
-    Some(Tenant { name: name?, limits: has_record.then_some(limits), storage, idle_ms, written })
+    Some(Tenant { name: name?, limits: has_record.then_some(limits), storage, idle_ms, take_turns, written })
 }
 
 fn gpu_count(field: Field, m: &mut Mistakes) -> Option<u64> {
@@ -140,7 +143,11 @@ fn keep(field: Field, m: &mut Mistakes) -> BTreeMap<PeerName, u64> {
 
 impl Tenant {
     /// None if the tenant's quota was removed.
-    pub fn of(document: TenantDocument, idle_ms: &BTreeMap<String, u64>) -> Option<Self> {
+    pub fn of(
+        document: TenantDocument,
+        idle_ms: &BTreeMap<String, u64>,
+        turns: &BTreeSet<String>,
+    ) -> Option<Self> {
         let limits = document.limits.map(|limits: LimitsDocument| Limits {
             gpus: limits.gpus,
             cpus: limits.cpus.map(|cores| (cores * 1e3).round() as u64),
@@ -154,8 +161,16 @@ impl Tenant {
         });
         let storage = document.storage.map(|storage| Bytes(storage.limit_bytes));
         let idle_ms = idle_ms.get(&document.tenant).copied();
-        let exists = limits.is_some() || storage.is_some() || idle_ms.is_some();
-        exists.then(|| Self { name: document.tenant, limits, storage, idle_ms, written: Vec::new() })
+        let take_turns = turns.contains(&document.tenant);
+        let exists = limits.is_some() || storage.is_some() || idle_ms.is_some() || take_turns;
+        exists.then(|| Self {
+            name: document.tenant,
+            limits,
+            storage,
+            idle_ms,
+            take_turns,
+            written: Vec::new(),
+        })
     }
 
     /// Each limit as the API takes it, in the order of the keys.
@@ -176,14 +191,21 @@ impl Tenant {
             ("grace", json!(limits.grace.map_or_else(|| "never".to_owned(), span_text))),
             ("keep", json!(limits.keep)),
             ("stop_when_idle", json!(self.idle_ms.map(|ms| span_text(Span::millis(ms))))),
+            ("take_turns", json!(self.take_turns)),
         ]
     }
 
     /// The document, without defaults and without the limits that the pool sets.
     pub fn yaml(&self, pool: &PoolDocument) -> String {
-        let unlimited =
-            Self { name: String::new(), limits: None, storage: None, idle_ms: None, written: Vec::new() }
-                .values();
+        let unlimited = Self {
+            name: String::new(),
+            limits: None,
+            storage: None,
+            idle_ms: None,
+            take_turns: false,
+            written: Vec::new(),
+        }
+        .values();
         let pooled = pooled(pool, &self.name);
         let mut yaml = Yaml::new(KIND, &self.name);
         for (key, value) in
@@ -210,7 +232,7 @@ fn pooled(pool: &PoolDocument, tenant: &str) -> Vec<&'static str> {
 
 pub async fn current(planner: &Planner<'_>, name: &str) -> Result<Option<Tenant>, Failure> {
     let found: Option<WithFiles<TenantDocument>> = planner.find(&format!("/v1/tenants/{name}")).await?;
-    Ok(found.and_then(|found| Tenant::of(found.quotas, &found.stop_when_idle_ms)))
+    Ok(found.and_then(|found| Tenant::of(found.quotas, &found.stop_when_idle_ms, &found.take_turns)))
 }
 
 pub fn check(name: &str, limits: &Limits) -> Result<(), Failure> {
@@ -235,6 +257,7 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Tenant) -> Result<Change, 
         return Ok(Change::default());
     }
     planner.require_admin(false)?;
+    let took_turns = current.as_ref().is_some_and(|tenant| tenant.take_turns);
     let (old_limits, old_storage, old_idle_ms) =
         current.map(|tenant| (tenant.limits, tenant.storage, tenant.idle_ms)).unwrap_or_default();
     let mut body: serde_json::Map<String, Json> = wanted
@@ -262,6 +285,9 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Tenant) -> Result<Change, 
     if wanted.idle_ms == old_idle_ms {
         // Older peers refuse the key.
         body.remove("stop_when_idle");
+    }
+    if wanted.take_turns == took_turns {
+        body.remove("take_turns");
     }
     if wanted.storage == old_storage {
         body.remove("storage");

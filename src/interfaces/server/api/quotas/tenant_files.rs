@@ -1,12 +1,12 @@
 //! Adds what the tenants' files take on all clusters' disks to the answers about tenants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::State;
 use starling_base::CompactSort;
 use starling_client::documents::{TenantDocument, TenantList, WithFiles};
-use starling_controllers::idle;
+use starling_controllers::{idle, turns};
 use starling_protocol::api::ClientError;
 
 use super::tenants::{self, ask_clusters};
@@ -20,6 +20,7 @@ async fn everywhere(api: &Api) -> WithFiles<()> {
         files_uncounted: Vec::new(),
         stop_when_idle_ms: BTreeMap::new(),
         stop_when_idle_unreadable: Vec::new(),
+        take_turns: BTreeSet::new(),
     };
     let (answers, silent) = ask_clusters(api).await;
     all.files_uncounted = silent;
@@ -48,7 +49,8 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<WithFiles<TenantList
     let (quotas, all, idle) = tokio::join!(tenants::list(State(api.clone())), everywhere(&api), idle);
     let (stop_when_idle_ms, stop_when_idle_unreadable) = idle?;
     let mut quotas = quotas?.0;
-    for name in stop_when_idle_ms.keys().chain(&stop_when_idle_unreadable) {
+    let take_turns = turns::list(&*api.handle, |tenant| api.sees_shared(tenant)).await?;
+    for name in stop_when_idle_ms.keys().chain(&stop_when_idle_unreadable).chain(&take_turns) {
         if quotas.tenants.iter().all(|listed| listed.tenant != *name) {
             quotas.tenants.push(TenantDocument { tenant: name.clone(), ..TenantDocument::default() });
         }
@@ -59,6 +61,7 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<WithFiles<TenantList
         files_uncounted: all.files_uncounted,
         stop_when_idle_ms,
         stop_when_idle_unreadable,
+        take_turns,
     }))
 }
 
@@ -69,9 +72,10 @@ pub async fn show(State(api): State<Api>, tenant: PathSegment) -> ApiResult<Json
     all.files.retain(|tenant, _| *tenant == name);
     let stop_when_idle_ms =
         idle::list(&*api.handle, |tenant| tenant == name && api.sees_shared(tenant)).await?;
+    let take_turns = turns::list(&*api.handle, |tenant| tenant == name && api.sees_shared(tenant)).await?;
     let quotas = match quota {
         Err(ApiError::Core(ClientError::NoSuchTenant(_)))
-            if !all.files.is_empty() || !stop_when_idle_ms.is_empty() =>
+            if !all.files.is_empty() || !stop_when_idle_ms.is_empty() || !take_turns.is_empty() =>
         {
             TenantDocument { tenant: name, ..TenantDocument::default() }
         }
@@ -83,5 +87,6 @@ pub async fn show(State(api): State<Api>, tenant: PathSegment) -> ApiResult<Json
         files_uncounted: all.files_uncounted,
         stop_when_idle_ms,
         stop_when_idle_unreadable: Vec::new(),
+        take_turns,
     }))
 }

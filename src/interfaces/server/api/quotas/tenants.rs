@@ -14,7 +14,7 @@ use starling_client::documents::TenantFilesDocument;
 use starling_client::documents::*;
 use starling_controllers::datasets::quota as storage;
 use starling_controllers::quotas::{asked, change, known};
-use starling_controllers::{idle, pool};
+use starling_controllers::{idle, pool, turns};
 use starling_model::input::words;
 use starling_model::mesh::feature::Feature;
 use starling_model::quotas::tenant::LimitsPatch;
@@ -142,7 +142,12 @@ pub async fn set(
     let limit = body.remove("storage").map(read).transpose()?.flatten();
     let read = |value: Value| lifted(&value, |value| idle_limit(&api, value));
     let idle_limit = body.remove("stop_when_idle").map(read).transpose()?.flatten();
-    let sets_object = limit.is_some() || idle_limit.is_some();
+    let read = |value: Value| value.as_bool().ok_or_else(|| wrong("take_turns", "true or false"));
+    let take_turns = body.remove("take_turns").map(read).transpose()?;
+    if take_turns == Some(true) {
+        turns::require_support(&*api.handle)?;
+    }
+    let sets_object = limit.is_some() || idle_limit.is_some() || take_turns.is_some();
     let patch = (!sets_object || !body.is_empty()).then(|| patch(body)).transpose()?;
     let document = match patch {
         Some(patch) => Ok(change(&api, tenant.clone(), Some(Box::new(patch))).await?),
@@ -155,11 +160,19 @@ pub async fn set(
     if let Some(limit) = idle_limit {
         idle::set(&*api.handle, &tenant, limit).await?;
     }
+    if let Some(take_turns) = take_turns {
+        turns::set(&*api.handle, &tenant, take_turns).await?;
+    }
     if sets_object || storage::is_known(&api, &tenant).await {
         Ok(Json(storage::added(&api, &tenant, document).await?))
     } else {
         Ok(Json(document?))
     }
+}
+
+/// Whether a tenant's submitters take turns, as far as this peer knows.
+pub async fn takes_turns(api: &Api, tenant: &str) -> ApiResult<bool> {
+    Ok(!turns::list(&*api.handle, |name| name == tenant).await?.is_empty())
 }
 
 fn idle_limit(api: &Api, value: &Value) -> ApiResult<Span> {
@@ -182,9 +195,13 @@ pub async fn remove(
 ) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
     pool::require_unmanaged(&api, &tenant, |_| true).await?;
+    let takes_turns = takes_turns(&api, &tenant).await?;
+    if takes_turns {
+        turns::set(&*api.handle, &tenant, false).await?;
+    }
     if !idle::list(&*api.handle, |name| name == tenant).await?.is_empty() {
         idle::set(&*api.handle, &tenant, None).await?;
-    } else if !storage::is_known(&api, &tenant).await {
+    } else if !takes_turns && !storage::is_known(&api, &tenant).await {
         return Ok(Json(change(&api, tenant, None).await?));
     }
     storage::set(&api, &tenant, None).await?;
@@ -268,6 +285,7 @@ impl JsonSchema for LimitsPatchBody {
                 "memory": spelled,
                 "storage": spelled,
                 "stop_when_idle": { "type": ["string", "null"], "description": "A duration such as `2h`" },
+                "take_turns": { "type": "boolean", "description": "Whether the tenant's submitters take turns" },
                 "gpu_hours": { "type": ["number", "null"], "minimum": 0 },
                 "guaranteed": { "type": "integer", "minimum": 0 },
                 "borrow": count,
@@ -327,7 +345,7 @@ fn patch(body: Map<String, Value>) -> ApiResult<LimitsPatch> {
             other => {
                 let other: String = other.chars().take(40).collect();
                 return Err(ApiError::BadRequest(format!(
-                    "{other}: not one of gpus, cpus, memory, storage, gpu_hours, guaranteed, borrow, weight, grace, keep, stop_when_idle, reset_hours"
+                    "{other}: not one of gpus, cpus, memory, storage, gpu_hours, guaranteed, borrow, weight, grace, keep, stop_when_idle, take_turns, reset_hours"
                 )));
             }
         }
