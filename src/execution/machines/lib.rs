@@ -67,6 +67,7 @@ use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::prefetch::NodeCopies;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::attempts::time_limit;
 use starling_supervisor::environment::group_addresses::AddressSource;
 use starling_supervisor::files::channel::TransferReport;
 use starling_supervisor::files::workspace::Workspace;
@@ -292,14 +293,10 @@ impl Backend for MachinesBackend {
     }
 
     async fn raise_time_limit(&self, key: AttemptKey, limit: Span, ranks: u32) -> bool {
-        let reconciler = self.reconciler.clone();
-        let raise = move || {
-            let is_taken =
-                starling_supervisor::attempts::time_limit::raise(&reconciler.dir(key), limit, ranks);
-            reconciler.out.wake(key);
-            is_taken
-        };
-        starling_os::task::spawn_blocking(raise).await.unwrap_or(false)
+        let is_taken =
+            self.blocking(move |reconciler| time_limit::raise(&reconciler.dir(key), limit, ranks)).await;
+        self.reconciler.out.wake(key);
+        is_taken.unwrap_or(false)
     }
 
     async fn extend_grace(&self, key: AttemptKey, grace: Span) {

@@ -7,6 +7,7 @@
 //! [`job`] holds the specification of a job's record. Histories of the simulated world and of real processes
 //! (`starling chaos`) are checked by the same functions.
 
+mod changes;
 pub mod job;
 
 use std::collections::HashSet;
