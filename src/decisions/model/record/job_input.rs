@@ -20,9 +20,9 @@ use crate::spec::{JobSpec, PlacementSpec};
 /// The files that a job gets from an array for which it has waited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TakenInput {
-    /// Which trials were chosen.
+    /// The trials that were chosen.
     pub input: JobInput,
-    /// Their files.
+    /// The files of those trials.
     pub dataset: DatasetUse,
     /// The holders of the reader's copies.
     pub plan: Plan,

@@ -85,9 +85,9 @@ impl Selection {
 pub struct JobInput {
     /// The job or array that the entry names.
     pub job: JobId,
-    /// That job's tenant, which still guards the files when the job is gone.
+    /// The tenant of that job, which still guards the files when the job is gone.
     pub tenant: String,
-    /// Which files are read. It is absent while the reader waits for an array.
+    /// The files that are read. It is absent while the reader waits for an array.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<Chosen>,
 }
@@ -104,7 +104,7 @@ impl JobInput {
     }
 }
 
-/// Which of a job's or an array's files are read. This never changes once it is known.
+/// The files of a job or an array that are read. This never changes once it is known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

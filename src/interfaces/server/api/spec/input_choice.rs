@@ -111,18 +111,25 @@ fn checkpoint(job: &JobRecord, wanted: Option<CheckpointId>) -> Choice {
     }
     let stored = job.files.checkpoints().filter(|(_, stored)| stored.holders().next().is_some());
     let others: Vec<String> = stored.map(|(id, _)| id.to_string()).collect();
-    Choice::Never(match wanted {
-        Some(id) if !others.is_empty() => {
-            format!("has no stored checkpoint {id}; it has {}, and @latest names the newest", others.join(", "))
-        }
-        _ if job.spec.checkpointing().is_none() => {
+    Choice::Never(
+        if let Some(id) = wanted
+            && !others.is_empty()
+        {
+            format!(
+                "has no stored checkpoint {id}; it has {}, and @latest names the newest",
+                others.join(", ")
+            )
+        } else if job.spec.checkpointing().is_none() {
             "has no checkpoints that Starling stores; submit it with --checkpoint auto or --checkpoint ./FOLDER".into()
-        }
-        _ if job.state.is_final() && job.files.checkpointing.saving.is_none() => {
+        } else if job.state.is_final() && job.files.checkpointing.saving.is_none() {
             "has ended without a stored checkpoint".into()
-        }
-        _ => format!("has no stored checkpoint yet; try again when `starling job show {}` lists one", job.id().short()),
-    })
+        } else {
+            format!(
+                "has no stored checkpoint yet; try again when `starling job show {}` lists one",
+                job.id().short()
+            )
+        },
+    )
 }
 
 /// Whether a trial may yet succeed, or store the rest of its result. A cluster that has left the mesh stores nothing.

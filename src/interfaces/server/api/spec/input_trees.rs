@@ -36,7 +36,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
 pub struct LocalInput {
     /// The job or array whose files are read.
     job: JobId,
-    /// Which of its files are read.
+    /// The files of it that are read.
     #[schemars(with = "serde_json::Value")]
     selection: Selection,
     /// The number from an earlier answer, to ask how far that build has come.
