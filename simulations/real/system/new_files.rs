@@ -36,7 +36,9 @@ fn new_files_are_fetched_resumed_and_mounted() {
     assert_eq!([project.read("../copy/tokens"), project.read("../copy/model")], ["a", "step\nstep"]);
     assert_eq!(fs::read_dir(project.folder.join("../copy")).expect("a folder").count(), 2);
 
-    project.write("look.sh", "case $HOME in *.starling-mounts*) exit 9;; esac; cat b/model >seen");
+    project.write("look.sh", "case $HOME in *.starling-mounts*) exit 9;; esac; grep step b/model >seen");
+    fs::create_dir(project.folder.join("b")).expect("a folder");
+    project.write("b/model", "the mount hides this");
     let uploaded = project.submit("run --mount b=job:train -- sh look.sh");
     let job = settled(project.state(), &uploaded);
     assert_eq!(job["files"]["outputs"]["files"], 1, "the mount's link is no output: {job:#}");

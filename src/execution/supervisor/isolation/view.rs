@@ -275,6 +275,7 @@ impl MountPaths {
             Some(source) => {
                 target.parent().map_or(Ok(()), make_folders)?;
                 if mount.is_link() {
+                    self.hide_uploaded(plan, index)?;
                     link(source, target, self.can_bind && base == Base::Root)
                 } else {
                     // Programs such as ssh refuse settings that others can read.
@@ -283,6 +284,20 @@ impl MountPaths {
             }
         };
         if base == Base::Workdir { self.once(&format!("mount-{index}"), target, put) } else { put() }
+    }
+
+    /// Moves an uploaded folder out of a mount's way, so that `./data` can be the input both at home and in the job.
+    fn hide_uploaded(&self, plan: &MountPlan, index: usize) -> io::Result<()> {
+        let target = &self.targets[index];
+        // A restored checkpoint must stay where the job and its snapshots look for it.
+        let mut kept = plan.kept.iter().map(|kept| self.workdir.join(kept));
+        if plan.mounts[index].destination().0 != Base::Workdir
+            || !target.symlink_metadata().is_ok_and(|meta| meta.is_dir())
+            || kept.any(|kept| kept.starts_with(target) || target.starts_with(kept))
+        {
+            return Ok(());
+        }
+        fs::rename(target, self.workdir.join(format!("{PRIVATE_FOLDER}/hidden-{index}")))
     }
 
     /// Changes the working folder once, however many nodes share it. The others wait for the change.
