@@ -10,7 +10,7 @@ fn a_sweep_is_sorted_and_a_repeated_trial_stands_for_the_old_one() {
     let project = Project::on([Plan::new("alpha")]);
     project.write(
         "train.sh",
-        "echo $1 $SEED >ran; [ $1$SEED$FIX != 3e-42 ] && echo starling-metrics: loss=$SEED$1",
+        "echo $1 $SEED >ran; echo starling-metrics: loss=0; [ $1$SEED$FIX != 3e-42 ] && echo starling-metrics: loss=$SEED$1",
     );
     let sweep = "run --name tune --key tune --sweep lr=0.10,3e-4 --sweep seed=1..2 --array %2 -e SEED={seed}";
     let id = project.submit(&format!("{sweep} -- sh train.sh {{lr}}"));

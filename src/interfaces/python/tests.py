@@ -164,7 +164,7 @@ class PackageTests(unittest.TestCase):
         with self.assertWarnsRegex(UserWarning, "only in its command"):
             sweep = self.mesh.sweep(["sh", "-c", "echo {n} $FORMAT"], {"n": [1]}, env={"FORMAT": "{n}"}, cpus="100m")
         sweep.wait()
-        self.assertEqual(list(sweep.trials()[0].job.logs()), ["1 {n}"])
+        self.assertEqual(list(self.mesh.job(sweep.trials()[0]).logs()), ["1 {n}"])
 
     def test_a_job_stands_for_its_id(self):
         first = self.mesh.run("echo made >file", output="file", cpus="100m")

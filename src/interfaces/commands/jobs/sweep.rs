@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use starling_base::{CompactCollect, CompactSort};
 use starling_client::client::escape;
 use starling_client::documents::{JobDetails, JobDetailsList, SamplesWithNotices};
+use starling_model::JobState;
 use starling_model::monitoring::samples;
 use starling_model::spec::array::INDICES_MAX;
 use starling_os::say;
@@ -217,7 +218,8 @@ impl Comparison {
         all.flat_map(BTreeMap::keys).map(String::as_str).compact_collect()
     }
 
-    /// Jobs without the value come last, in either direction.
+    /// Jobs without the value come last, in either direction. By a metric, failed jobs come just before them, because one
+    /// that crashed at its first step may have the best value.
     fn sort(&mut self, name: &str, is_descending: bool) -> Result<(), Failure> {
         let known: Vec<&str> = self.parameter_names().union(&self.metric_names()).copied().collect();
         if !known.contains(&name) && !self.rows.is_empty() {
@@ -229,8 +231,11 @@ impl Comparison {
             let text = format!("none of these jobs has a metric or parameter named {}", plain(name));
             return Err(Failure::usage(text, hint));
         }
+        let has_failed =
+            |row: &Row| row.job.state == JobState::Failed && !row.job.parameters.contains_key(name);
         self.rows.compact_sort_by(|a, b| {
             let order = match (a.sort_key(name), b.sort_key(name)) {
+                (Some(_), Some(_)) if has_failed(a) != has_failed(b) => has_failed(a).cmp(&has_failed(b)),
                 (Some(a), Some(b)) if is_descending => b.partial_cmp(&a).unwrap_or(Ordering::Equal),
                 (Some(a), Some(b)) => a.partial_cmp(&b).unwrap_or(Ordering::Equal),
                 (a, b) => a.is_none().cmp(&b.is_none()),

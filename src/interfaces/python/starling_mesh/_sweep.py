@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Union
 
-from ._command import CommandLine, Document, IncompleteResult, Option, StarlingError, TrialWarning, Value, flags
+from ._command import CommandLine, Document, HasId, IncompleteResult, Option, StarlingError, TrialWarning, Value, flags
 from ._job import Job, command_words, submit
 from ._script import SCRIPT_BYTES_MAX, Axes, needs_script, scripts
 
@@ -26,7 +26,7 @@ REFUSALS = {"usage", "invalid_spec", "refused", "key_reused"}
 
 
 @dataclass(frozen=True)
-class Trial:
+class Trial(HasId):
     """One job of a sweep. Its `state` is "absent" if it has not been created, or was deleted."""
 
     parameters: dict[str, Any]
@@ -35,6 +35,9 @@ class Trial:
     metrics: dict[str, float]
     # Why the metrics could not be read.
     error: StarlingError | None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "id", self.job.id)
 
 
 class Sweep(Job):
@@ -90,7 +93,9 @@ class Sweep(Job):
         A `TrialWarning` names the others.
         """
         trials, left_out = [], []
+        known: set[str] = set()
         for index, trial in zip(self._planned, self.trials()):
+            known.update(trial.metrics)
             if trial.state != "succeeded":
                 left_out.append(f"{index} ({trial.state})")
             elif trial.error:
@@ -101,6 +106,8 @@ class Sweep(Job):
                 left_out.append(f"{index} (no finite {metric} is known)")
         if not trials:
             message = f"no trial has succeeded with a finite value of {metric}"
+            if known and metric not in known:
+                message += f"; the trials have reported {', '.join(sorted(known))}"
             raise StarlingError("not_found", message, f"see `starling jobs --array {self.id}`")
         if left_out:
             named = ", ".join(left_out[:TRIALS_NAMED]) + (", ..." if len(left_out) > TRIALS_NAMED else "")
