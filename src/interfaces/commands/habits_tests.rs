@@ -241,8 +241,8 @@ async fn a_read_without_a_majority_gets_no_advice_about_submitting() {
 fn a_verb_of_job_may_come_before_or_after_the_job() {
     let action = |line: &str| parse(words(line)).map(|invocation| format!("{:?}", invocation.action));
     for (line, meant) in [
-        ("starling job --json rm a b", r#"Rm { ids: ["a", "b"] }"#),
-        ("starling job a rm", r#"Rm { ids: ["a"] }"#),
+        ("starling job --json rm a b", r#"Rm { ids: ["a", "b"], "#),
+        ("starling job a rm", r#"Rm { ids: ["a"], "#),
         ("starling job a keep --undo", r#"Keep { ids: ["a"], undo: true }"#),
         ("starling job a release", "Some(Release)"),
         ("starling job help", r#"id: "help""#),

@@ -181,6 +181,12 @@ pub const GOALS: &[(&str, &[Goal])] = &[
             guesses: &[("", "extend time time-left timeleft deadline"), ("job", "--time-limit --timeout --extend")],
         },
         Goal {
+            title: "let a job start sooner",
+            recipe: &["starling job set train --priority high"],
+            note: "`starling whoami` gives the highest priority that you may use.",
+            guesses: &[("", "priority prioritize prioritise bump boost nice renice")],
+        },
+        Goal {
             title: "stop a job for now, and continue it later",
             recipe: &["starling cancel train", "starling resume train"],
             note: "It continues from its checkpoint, or else with its outputs in its folder.",
@@ -195,8 +201,14 @@ pub const GOALS: &[(&str, &[Goal])] = &[
         Goal {
             title: "find an earlier job",
             recipe: &["starling jobs --mine --since 7d --state failed", "starling jobs --name train"],
-            note: "Jobs have no tags, and keep their names, so give related ones the same `--name`.",
-            guesses: &[("", "search find last recent tag label rename annotate"), ("jobs", "--failed --running --status --search --filter --tag --label --last --today"), ("run", "--tag --tags --label --labels --project --group --note --comment --description"), ("job", "--name --tag --label --note")],
+            note: "Jobs have no tags or notes, and keep their names, so give related ones the same `--name`.",
+            guesses: &[("", "search find last recent tag label rename annotate note comment"), ("jobs", "--failed --running --status --search --filter --tag --label --last --today"), ("run", "--tag --tags --label --labels --project --group --note --comment --description"), ("job", "--name --tag --label --note")],
+        },
+        Goal {
+            title: "export a list of jobs",
+            recipe: &["starling jobs --json | jq -r '.jobs[] | [.id, .name, .state] | @csv'"],
+            note: "",
+            guesses: &[("jobs", "--csv --format --export --output")],
         },
         Goal {
             title: "see which GPUs are free",
@@ -211,6 +223,12 @@ pub const GOALS: &[(&str, &[Goal])] = &[
             recipe: &["starling get train ./out", "starling get train --path results/log.txt   # also while it runs", "starling get train --checkpoint"],
             note: "",
             guesses: &[("", "cp download fetch outputs output results artifacts files cat"), ("get", "--file --only --include --list -o --output --to --dest --out"), ("checkpoint", "download pull")],
+        },
+        Goal {
+            title: "find the code that a job ran",
+            recipe: &["starling job show train    # names its Git commit"],
+            note: "The command line cannot download it. `starling rerun train` runs it again, and the web UI compares two jobs' code.",
+            guesses: &[("", "code source"), ("get", "--code --source")],
         },
         Goal {
             title: "upload a dataset, and read it in a job",

@@ -296,7 +296,8 @@ fn job_text(ctx: &CommandContext, job: &JobDetails, why: Option<WhyDetails>) -> 
         ("group", format!("{} ({}): {needs} {at}{how}", plain(&g.name), g.id.short()))
     }));
     rows.extend(job.group_of.iter().map(|of| ("group of", of.short())));
-    rows.extend(job.after.iter().map(|a| {
+    // A fork takes its checkpoint through a dependency, which its user has not asked for.
+    rows.extend(job.after.iter().filter(|a| Some(a.id) != job.forked_from).map(|a| {
         let met = if a.met { "met" } else { "not met yet" };
         ("after", format!("job {} (condition: {}), {met}", a.id.short(), a.on))
     }));

@@ -347,7 +347,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             }
             @if job.failures > 0 { dt { "Failed attempts" } dd { (job.failures) } }
             @if job.losses > 0 { dt { "Lost attempts" } dd { (job.losses) } }
-            @for after in &job.after {
+            @for after in job.after.iter().filter(|after| Some(after.id) != job.forked_from) {
                 dt { "After" } dd { (html::job_link(after.id)) " (" (after.on) @if !after.met { ", not met" } ")" }
             }
         }
