@@ -121,6 +121,26 @@ fn the_failed_jobs_of_an_array_are_replaced_at_once() {
 }
 
 #[test]
+fn deleting_the_failed_stand_ins_leaves_an_array_its_last_one() {
+    let project = Project::on([Plan::new("alpha")]);
+    project.write("train.sh", "test $FIX && echo 1 >out");
+    let id = project.submit("run --array 1 -- sh train.sh");
+    project.expect(&format!("wait {id}"), 1, "1 failed");
+    let mut failed = Vec::new();
+    for _ in 0..2 {
+        project.expect(&format!("rerun {id} --failed --wait"), 1, "1 failed");
+        let jobs = project.run(&format!("--json jobs --array {id}")).ok().json();
+        failed.push(jobs["jobs"][0]["id"].as_str().expect("an id").to_owned());
+    }
+    project.expect(&format!("rerun {id} --failed -e FIX=1 --wait"), 0, "1 of 1 jobs succeeded");
+    project.expect("job rm --state failed", 2, "--yes");
+    project.run(&format!("job rm {}", failed.join(" "))).ok();
+    project.expect(&format!("wait {id}"), 0, "1 of 1 jobs succeeded");
+    project.run(&format!("job keep {id}")).ok();
+    assert_eq!(project.run(&format!("--json jobs --array {id}")).ok().json()["jobs"][0]["kept"], true);
+}
+
+#[test]
 fn cancelling_an_array_cancels_its_stand_ins() {
     let project = Project::on([Plan::new("alpha")]);
     project.write("unused", "");

@@ -118,9 +118,9 @@ async fn filters_delete_only_ended_jobs_and_other_peoples_only_on_request() {
         assert!(parse(words(&format!("starling {line}"))).is_err(), "{line}");
     }
     for (line, key, wanted) in [
-        ("job rm --state failed", "jobs", vec![]),
+        ("job rm --state failed --yes", "jobs", vec![]),
         ("job rm --tenant default --dry-run", "would_delete", vec![succeeded, failed]),
-        ("job rm --tenant default --state failed", "jobs", vec![failed]),
+        ("job rm --tenant default --state failed --yes", "jobs", vec![failed]),
     ] {
         let reply = peer.does(&words(line)).await.expect(line);
         let ids: Vec<_> = reply.document[key].as_array().expect(line).iter().map(|job| &job["id"]).collect();

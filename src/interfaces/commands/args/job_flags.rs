@@ -192,7 +192,7 @@ pub struct RemovalFilters {
     /// List the jobs that the filters select, without deleting them
     #[arg(long, conflicts_with = "ids")]
     pub dry_run: bool,
-    /// Do not ask before deleting the jobs that the filters select
+    /// Delete the jobs that the filters select without asking, which a script must say
     #[arg(long, short)]
     pub yes: bool,
 }

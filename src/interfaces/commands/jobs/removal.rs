@@ -35,17 +35,21 @@ pub async fn remove(ctx: &CommandContext, path: &str) -> Result<(Value, String),
 
 /// Deletes the ended jobs that the filters select, and carries on after one that is refused.
 pub async fn remove_matching(ctx: &CommandContext, filters: &RemovalFilters) -> CommandResult {
+    if !filters.yes && !filters.dry_run && !confirm::is_watched(ctx) {
+        let hint = "add --yes to delete them, or --dry-run to list them";
+        return Err(Failure::usage("nobody can confirm which jobs the filters select", hint));
+    }
     let (mut jobs, silent) = list(ctx, filters).await?;
     jobs.retain(|job| job.done);
     let mut leave_out = |why: &str, stays: &dyn Fn(&JobDetails) -> bool| {
         let left = jobs.extract_if(.., |job| stays(job)).count();
         if left > 0 {
-            say!("starling: leaving out {}: {why}", count(left, "job"));
+            say!("starling: leaving out {}, {why}", count(left, "job"));
         }
     };
-    leave_out("`starling job keep` has exempted them", &|job| job.kept == Some(true));
+    leave_out("for `starling job keep`", &|job| job.kept == Some(true));
     leave_out(
-        "they are arrays with jobs in other states; --array ID selects among an array's jobs",
+        "because an array goes only if all of its jobs match; --array ID selects among those",
         &|job| filters.states.as_deref().is_some_and(|states| has_other_states(job, states)),
     );
     let mut code = if silent.is_empty() { exit::OK } else { exit::PARTIAL };
@@ -64,7 +68,7 @@ pub async fn remove_matching(ctx: &CommandContext, filters: &RemovalFilters) -> 
         let text: String = jobs.iter().map(line).collect();
         return Ok(Reply::new(&json!({ "would_delete": jobs, "unanswered": silent }), text).with_code(code));
     }
-    if !filters.yes && confirm::is_watched(ctx) {
+    if !filters.yes {
         let question =
             format!("Delete {} for good, with outputs, checkpoints and logs?", count(jobs.len(), "job"));
         confirm::ask(&question, "--dry-run lists the jobs").await?;

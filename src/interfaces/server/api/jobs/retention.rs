@@ -19,6 +19,7 @@ use starling_protocol::api::JobFilter;
 use crate::api::error::explained;
 use crate::api::record::document::parent_of;
 use crate::api::record::resolve::{self, existing};
+use crate::api::record::stand_ins;
 use crate::api::request::input::{NoBody, PathSegment, Q};
 use crate::api::{Api, ApiError, ApiResult};
 
@@ -61,7 +62,12 @@ async fn retain(api: &Api, record: &JobRecord, wanted: Retention) -> ApiResult<J
 }
 
 async fn change(api: &Api, id: &str, wanted: Retention) -> ApiResult<Json<JobDetails>> {
-    let mut record = retain(api, &controlled(api, id).await?, wanted).await?;
+    let record = controlled(api, id).await?;
+    // An array's results include those of the jobs that stand in for its own.
+    for stand_in in Box::pin(stand_ins::all_of(api, &record)).await? {
+        retain(api, &stand_in, wanted).await?;
+    }
+    let mut record = retain(api, &record, wanted).await?;
     api.redact(&mut record.reason);
     Ok(Json(crate::api::files::whole::shown(api, &record).await))
 }
@@ -122,6 +128,7 @@ pub async fn remove(
         removal.kept += u32::from(now == Some(Retention::Kept));
     }
     if removal.next.is_none() {
+        Box::pin(stand_ins::bypass(&api, &record)).await?;
         retain(&api, &record, Retention::Removed).await?;
         removal.deleted += 1;
     }

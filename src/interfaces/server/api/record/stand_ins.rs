@@ -6,8 +6,10 @@ use futures::future::try_join_all;
 use starling_base::JobId;
 use starling_client::documents::JobDetails;
 use starling_model::JobRecord;
+use starling_model::record::array::array_behind;
+use starling_model::record::extension::Amendment;
 use starling_model::record::resume::is_false_start;
-use starling_model::record::stand_in::{Replacement, has_stand_ins, with_stand_ins};
+use starling_model::record::stand_in::{Replacement, has_stand_ins, replaced_by, with_stand_ins};
 use starling_protocol::api::JobFilter;
 
 use super::resolve;
@@ -126,7 +128,44 @@ async fn substitute(api: &Api, jobs: &mut [JobDetails]) -> ApiResult<Vec<StandIn
 
 /// The last job of a chain of successors, leaving out one that was deleted or that never took over.
 async fn last_of_chain(api: &Api, first: JobId) -> ApiResult<Option<JobRecord>> {
-    let mut last = None;
+    Ok(chain(api, first).await?.pop())
+}
+
+/// Every job that has stood in for one of an array's own, including those that were replaced in turn.
+pub(crate) async fn all_of(api: &Api, array: &JobRecord) -> ApiResult<Vec<JobRecord>> {
+    let mut all = Vec::new();
+    if may_have_some(array) {
+        let filter = JobFilter { array: Some(array.id()), limit: resolve::LIST_MAX, ..JobFilter::default() };
+        for first in resolve::list_details(api, &filter).await?.jobs.iter().filter_map(|job| job.resumed_as) {
+            all.extend(chain(api, first).await?);
+        }
+    }
+    Ok(all)
+}
+
+/// Makes the job before this one name the job after it, so that deleting this one does not cut their chain.
+pub(crate) async fn bypass(api: &Api, job: &JobRecord) -> ApiResult<()> {
+    let (Some(before), Some(after)) = (replaced_by(job), job.resumed_as()) else { return Ok(()) };
+    let Some(after) = resolve::existing(api, after).await? else { return Ok(()) };
+    let mut earlier = Vec::from_iter(resolve::existing(api, before).await?);
+    // The job that this one replaced may have been bypassed itself. An array's own job then still leads here.
+    if earlier.is_empty()
+        && let Some(array) = array_behind(&job.spec)
+        && let Some(index) = job.spec.env.get("STARLING_ARRAY_INDEX").and_then(|index| index.parse().ok())
+        && let Some(array) = resolve::existing(api, array).await?
+        && let Some(own) = array.spec.array.as_ref().and_then(|all| array.child_birth(all.rank(index)?))
+    {
+        earlier = chain(api, own.id()).await?;
+    }
+    if let Some(before) = earlier.into_iter().find(|before| before.resumed_as() == Some(job.id())) {
+        api.amend(before.birth, Amendment::Successor(Box::new(after.birth))).await?;
+    }
+    Ok(())
+}
+
+/// A job and its successors, up to one that was deleted or that never took over.
+async fn chain(api: &Api, first: JobId) -> ApiResult<Vec<JobRecord>> {
+    let mut all = Vec::new();
     let mut next = Some(first);
     for _ in 0..CHAIN_MAX {
         let Some(id) = next else { break };
@@ -134,7 +173,7 @@ async fn last_of_chain(api: &Api, first: JobId) -> ApiResult<Option<JobRecord>> 
             break;
         };
         next = record.resumed_as();
-        last = Some(record);
+        all.push(record);
     }
-    Ok(last)
+    Ok(all)
 }
