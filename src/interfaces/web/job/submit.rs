@@ -74,8 +74,10 @@ pub async fn submit(State(api): State<Api>, query: Result<Q<SubmitQuery>, ApiErr
 async fn to_repeat(api: &Api, record: &JobRecord) -> Result<JobSpec, ApiError> {
     let Some((of, parent)) = record.array_of.zip(record.parent()) else { return Ok(file::afresh(record)) };
     let array = resolve::get(api, parent).await?;
-    file::with_indices(&array, &[of.index])
-        .ok_or_else(|| ApiError::BadRequest("this job is a part of another; edit that one".into()))
+    let spec = file::with_indices(&array, &[of.index])
+        .ok_or_else(|| ApiError::BadRequest("this job is a part of another; edit that one".into()))?;
+    // With the array's name, it would hide the whole array from whoever looks that up.
+    Ok(JobSpec { name: record.spec.name.clone(), ..spec })
 }
 
 fn edited(record: &JobRecord, spec: &JobSpec) -> Markup {
