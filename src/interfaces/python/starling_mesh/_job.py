@@ -72,7 +72,16 @@ def _columns(reports: Document) -> dict[str, list[float | None]]:
             if step is not None:
                 row["step"] = step
     names = sorted({name for row in rows.values() for name in row})
-    return {name: [rows[key].get(name) for key in sorted(rows)] for name in names}
+    return {name: _without_gaps([rows[key].get(name) for key in sorted(rows)]) for name in names}
+
+
+def _without_gaps(column: list[float | None]) -> list[float | None]:
+    """Repeats each value up to the next one, because thinning keeps other reports of each metric."""
+    last = max(row for row, value in enumerate(column) if value is not None)
+    for row in range(1, last):
+        if column[row] is None:
+            column[row] = column[row - 1]
+    return column
 
 
 def command_words(command: str | Sequence[Value]) -> list[str]:
@@ -151,7 +160,8 @@ class Job(HasId):
     def history(self) -> dict[str, list[float | None]]:
         """Each metric's values as they were reported, over all attempts and the jobs that this one continues.
 
-        The lists are the columns of one table, with None where a metric has no value. Long curves are thinned.
+        The lists are the columns of one table, in which a value stands until its metric's next report. A metric has
+        None before its first report and after its last. Long curves are thinned.
         """
         usage = self._usage()
         if reports := usage.get("history"):
