@@ -89,6 +89,14 @@ fn resuming(a: &mut Asker, mesh: &Mesh) {
     let next = a.post(mesh, &format!("/v1/jobs/{id}/resume"), json!({"max_runtime": "1h"}));
     a.get(mesh, &format!("/v1/jobs/{}/wait", next["id"].as_str().expect("an id")));
     a.get(mesh, &format!("/v1/jobs/{id}/result"));
+    let failed = a.id(mesh, json!({"run": "false", "array": 1}));
+    a.get(mesh, &format!("/v1/jobs/{failed}/wait"));
+    a.post(mesh, &format!("/v1/jobs/{failed}/repair"), json!({}));
+    for verb in ["fork", "rerun"] {
+        let path = format!("/v1/jobs/{}/{verb}", next["id"].as_str().expect("an id"));
+        let made = a.post(mesh, &path, json!({"changes": {"run": "true"}}));
+        a.get(mesh, &format!("/v1/jobs/{}/wait", made["id"].as_str().expect("an id")));
+    }
     for (method, part) in [(Method::PUT, "/keep"), (Method::DELETE, "/keep"), (Method::DELETE, "")] {
         a.ask(mesh, "alpha", method, &format!("/v1/jobs/{id}{part}"), Value::Null).expect(part);
     }

@@ -197,7 +197,7 @@ fn a_minimum_time_is_asked_for_only_below_every_limit() {
     let mut spec = conformance::script("true");
     let mut map = map();
     let short = Partition { max_time: Some(1_800), is_default: true, ..Partition::default() };
-    map.site.partitions.insert("short".into(), short);
+    std::sync::Arc::make_mut(&mut map.site).partitions.insert("short".into(), short);
     let minimum = |spec: &JobSpec, asked: &[(&str, &str)]| {
         let asked =
             Vec::from_iter(asked.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
