@@ -16,7 +16,8 @@ pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
                [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--checkpoints]
                [--datasets] [--objects] [--queue] [--arrays] [--dependencies] [--shares] [--keys] [--members] [--recover]
-               [--upgrade] [--services] [--busy] [--grace] [--gangs] [--logs] [--rented] [--hangs] [--later] [--queuing] [--only] [--threads T] [--trace] [--json]
+               [--upgrade] [--services] [--busy] [--grace] [--gangs] [--logs] [--rented] [--hangs] [--later] [--queuing]
+               [--turns] [--caps] [--only] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
