@@ -102,6 +102,12 @@ pub const GOALS: &[(&str, &[Goal])] = &[
             guesses: &[("run", "--requeue --restart --auto-resume --resume --spot --preemptible --use-spot")],
         },
         Goal {
+            title: "let a long run pass from site to site",
+            recipe: &["starling run --checkpoint ./results --max-runtime 7d --keep-queuing=2h -- python train.py"],
+            note: "It waits for its next allocation while it runs, and accepts any of at least two hours.",
+            guesses: &[("run", "--keep-queueing --time-min --chain --migrate")],
+        },
+        Goal {
             title: "give a job a password or a token",
             recipe: &["starling secret set HF_TOKEN", "starling run --secret HF_TOKEN -- python train.py"],
             note: "",

@@ -176,9 +176,9 @@ pub fn model_at(record: &JobRecord, view: &View, cluster: &PeerName) -> Ordering
 /// Whether the attempt should stop now for room with such a model.
 ///
 /// An attempt leaves early only after it has saved. Just before its limit it is enough that the one before it has, so
-/// no two attempts in a row leave without progress.
+/// no two attempts in a row leave without progress. A job that has never saved stays, because it may not save at all.
 pub fn is_worth_leaving(record: &JobRecord, model: Ordering) -> bool {
-    let saved = record.last_to_save().unwrap_or_default();
+    let Some(saved) = record.last_to_save() else { return false };
     outlook(record).is_some_and(|outlook| match outlook.stage {
         Stage::Young => false,
         Stage::Settled => saved == record.epoch && model.is_lt(),

@@ -174,23 +174,15 @@ fn at_its_own_slurm_the_next_attempt_keeps_its_place_behind_the_present_one() {
 }
 
 #[test]
-fn an_attempt_that_has_saved_nothing_leaves_only_just_before_its_limit() {
+fn a_job_that_has_saved_nothing_stays_even_just_before_its_limit() {
     let mut job = Training::at_busy_sites(training(2), |_| {});
     job.run(LIMIT / 2);
     job.mesh.start_allocations("b");
     job.run(LIMIT / 2 - 70);
     assert_eq!(job.place(), (1, Some(name("a"))));
     job.mesh.start_allocations("c");
-    job.run(3);
-    job.hand_over("a");
-    assert_eq!(job.place(), (2, Some(name("c"))));
-    let soon = WallTime(job.mesh.time().wall.0 + 10_000);
-    job.mesh.input(&name("c"), Input::Data(DataEvent::LimitStop(job.key(2), soon)));
-    job.run(60);
-    assert_eq!(job.mesh.queued(), [1, 1, 1]);
-    job.mesh.start_allocations("a");
     job.run(5);
-    assert_eq!(job.place(), (2, Some(name("c"))), "no second attempt leaves without progress");
+    assert_eq!((job.place(), job.record().moving), ((1, Some(name("a"))), None));
 }
 
 #[test]
