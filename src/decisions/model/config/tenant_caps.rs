@@ -36,7 +36,7 @@ fn caps(mut fields: Fields, m: &mut Mistakes) -> Vec<Cap> {
         let cap = model_cap(&name, field, &caps, m);
         caps.extend(cap);
     }
-    fields.finish(m, TENANT_CAPS, &[("gpu", "write models, as in models = { H100 = 8 }")]);
+    fields.finish(m, TENANT_CAPS, &[("gpu", "write gpus = 8, or models = { H100 = 8 }")]);
     caps.sort_by(|a, b| a.model.cmp(&b.model));
     caps
 }

@@ -79,6 +79,12 @@ pub fn of_tenant(labels: &BTreeMap<String, String>, tenant: &str) -> Vec<Cap> {
     read(labels, format!("{PREFIX}{tenant}/")).map(|(_, cap)| cap).collect()
 }
 
+/// The tenants and models of the caps that cover none of a cluster's GPU models, as after a typing mistake.
+pub fn without_effect<'a>(labels: &'a BTreeMap<String, String>, models: &[&str]) -> Vec<(&'a str, String)> {
+    let idle = read(labels, PREFIX.into()).filter(|(_, cap)| !models.iter().any(|model| cap.covers(model)));
+    idle.filter_map(|(tenant, cap)| Some((tenant, cap.model?))).collect()
+}
+
 /// Describes all caps for people, as in `nlp: 4 GPUs; vision: 16 GPUs, 8 x H100`. None if there are none.
 pub fn describe(labels: &BTreeMap<String, String>) -> Option<String> {
     let mut by_tenant: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -98,6 +104,8 @@ mod tests {
     fn the_labels_keep_their_format() {
         let fixture = [("starling/cap/a/", "16"), ("starling/cap/a/H100", "8"), ("starling/cap/ab/", "1")];
         let labels = BTreeMap::from(fixture.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        assert_eq!(without_effect(&labels, &["L4"]), [("a", "H100".to_owned())]);
+        assert_eq!(without_effect(&labels, &["L4", "H100"]), []);
         let caps = TenantCaps::from(["a", "ab"].map(|tenant| (tenant.into(), of_tenant(&labels, tenant))));
         let mut written = BTreeMap::new();
         write(&caps, &mut written);

@@ -3,6 +3,7 @@
 //! Every finding reflects this peer's current view. Another peer may report something different, which is itself
 //! informative. A system test runs every command that a hint names in backquotes.
 
+mod caps;
 mod carriers;
 mod compare;
 mod files;
@@ -107,6 +108,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(users::check(&*api.handle));
     findings.extend(view.members.values().filter_map(|member| closed(member, &me.name, diagnosis.as_ref())));
     findings.extend(view.members.values().filter_map(left_running));
+    findings.extend(view.members.values().filter_map(caps::check));
     findings.extend(hung_disk::findings(&view));
     if !hangs_here {
         findings.push(disk(&api.handle.metrics()));
