@@ -19,10 +19,16 @@ use crate::spec::{JobSpec, limits};
 
 /// The variable in which an array's jobs find its id.
 const ARRAY_ID: &str = "STARLING_ARRAY_JOB_ID";
+const ARRAY_INDEX: &str = "STARLING_ARRAY_INDEX";
 
 /// The array that made this spec, or the spec of the job that this one comes from.
 pub fn array_behind(spec: &JobSpec) -> Option<JobId> {
     spec.env.get(ARRAY_ID)?.parse().ok()
+}
+
+/// The index in that array.
+pub fn index_behind(spec: &JobSpec) -> Option<u32> {
+    spec.env.get(ARRAY_INDEX)?.parse().ok()
 }
 
 impl On {
@@ -175,7 +181,7 @@ impl JobRecord {
         let ends = array.ranges.iter().map(|r| (r.from, r.from + (r.len() - 1) * r.step));
         let (least, most) = ends.fold((u32::MAX, 0), |(a, b), (from, to)| (a.min(from), b.max(to)));
         for (name, value) in [
-            ("STARLING_ARRAY_INDEX", index.to_string()),
+            (ARRAY_INDEX, index.to_string()),
             ("STARLING_ARRAY_COUNT", array.len().to_string()),
             ("STARLING_ARRAY_MIN", least.to_string()),
             ("STARLING_ARRAY_MAX", most.to_string()),

@@ -1,6 +1,7 @@
 //! A job's file and command for a person to read, and what to submit to run the job again.
 
 use starling_base::text::shell_quoted;
+use starling_model::record::array::index_behind;
 use starling_model::spec::array::{ArraySpec, RANGES_MAX, Range};
 use starling_model::spec_input::{Preview, render_spec, without_credentials};
 use starling_model::{JobRecord, JobSpec};
@@ -51,8 +52,7 @@ pub(crate) fn afresh(record: &JobRecord) -> JobSpec {
     let inputs_from = spec.options().reruns.map(|rerun| rerun.inputs_from).unwrap_or_default();
     spec.after.retain(|after| !record.resumes(after) && !inputs_from.contains(&after.birth.id()));
     // A fork or a rerun of an array's job has its variables, which only an array may set.
-    let index = spec.env.get("STARLING_ARRAY_INDEX").and_then(|index| index.parse().ok());
-    if let Some(index) = index {
+    if let Some(index) = index_behind(&spec) {
         spec.env.retain(|name, _| !name.starts_with("STARLING_ARRAY_"));
         spec.array = Some(ArraySpec { ranges: vec![Range { from: index, to: index, step: 1 }], at_once: 1 });
         let mut options = spec.options();

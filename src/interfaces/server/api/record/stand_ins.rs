@@ -6,7 +6,7 @@ use futures::future::try_join_all;
 use starling_base::JobId;
 use starling_client::documents::JobDetails;
 use starling_model::JobRecord;
-use starling_model::record::array::array_behind;
+use starling_model::record::array::{array_behind, index_behind};
 use starling_model::record::extension::Amendment;
 use starling_model::record::resume::is_false_start;
 use starling_model::record::stand_in::{Replacement, has_stand_ins, replaced_by, with_stand_ins};
@@ -151,7 +151,7 @@ pub(crate) async fn bypass(api: &Api, job: &JobRecord) -> ApiResult<()> {
     // The job that this one replaced may have been bypassed itself. An array's own job then still leads here.
     if earlier.is_empty()
         && let Some(array) = array_behind(&job.spec)
-        && let Some(index) = job.spec.env.get("STARLING_ARRAY_INDEX").and_then(|index| index.parse().ok())
+        && let Some(index) = index_behind(&job.spec)
         && let Some(array) = resolve::existing(api, array).await?
         && let Some(own) = array.spec.array.as_ref().and_then(|all| array.child_birth(all.rank(index)?))
     {
