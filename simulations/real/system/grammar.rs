@@ -35,7 +35,7 @@ fn nouns_share_their_verbs_times_and_files() {
     }
     let reads_job = service.replace("run: x", "run: x, data: ['job:train']");
     let refused = cli_with_input(state, &["service", "apply", "-"], &reads_job);
-    assert!(refused.err.contains("`starling get train outputs`"), "{refused:?}");
+    assert!(refused.err.contains("has no complete outputs"), "{refused:?}");
     for noun in "job data secret service reservation cluster node peer tenant user incident".split(' ') {
         run(&format!("{noun} ls")).ok();
         assert_eq!(run(&format!("{noun} show abcd")).code, 3, "{noun}");

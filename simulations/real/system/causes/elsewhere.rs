@@ -33,6 +33,7 @@ pub const CAUSES: &[(&str, &[Cause])] = &[
             OnDemand,
         ],
     ),
+    ("It needs turns or caps, which teams.rs sets up and asks `why` about.", &[Turn, Cap, CapTooSmall]),
     ("It needs a peer of an older release.", &[NeedsUpgrade]),
     (
         "It lasts only a moment on loopback, or depends on a race.",
