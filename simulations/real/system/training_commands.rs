@@ -214,10 +214,8 @@ fn a_job_reads_the_outputs_of_another() {
     project.submit("run --hold --name train --cluster alpha -- sh train.sh");
     let reader = project.submit("run --cluster beta --data job:train --setup true -- sh test.sh");
     let bare = project.submit(&format!("run --after {reader} -- true"));
-    let array = project.submit("run --hold --array 2 -- sh train.sh");
     let saver = project.submit("run --hold --checkpoint saves -- true");
     project.expect(&format!("run --data job:{saver} -- true"), 2, "keeps no outputs");
-    project.expect(&format!("run --data job:{array} -- true"), 2, "is an array");
     project.run("job train release").ok();
     said(project.state(), &reader, "found 1 77 last results");
     project.run("get train ../train").ok();

@@ -68,7 +68,7 @@ fn a_job_over_its_quota_says_so_wherever_it_is_awaited_or_listed() {
 
     let headings = |text: &str| text.lines().next().expect("headings").split_whitespace().count();
     let (fitted, wide) = (on_terminal(state, "jobs"), on_terminal(state, "job list --wide"));
-    assert_eq!([headings(&piped), headings(&wide)], [12, 12]);
+    assert_eq!([headings(&piped), headings(&wide)], [12, 13], "only a terminal gets the stored size");
     assert!(fitted.contains(&id[..8]) && fitted.contains("--wide shows"), "{fitted}");
     assert!(wide.contains(" you ") && piped.contains(" local user "), "{wide}{piped}");
     for line in ["jobs", "cluster list", "tenant list", "usage", "audit list"] {
