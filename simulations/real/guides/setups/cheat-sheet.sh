@@ -20,8 +20,10 @@ printf '%s\n' 'name: chat' "run: python -m http.server \$PORT" 'service: {ready:
 echo '#!/bin/sh' | program nvidia-smi
 #: replace ID => $ID
 #: replace 0-99%10 => 0-2%2
-#: before --data job:ID
+#: before --data job:ID -- python evaluate.py
 ID=$(id_of)
+#: before job:ID@latest
+quietly starling wait "$ID"
 #: before starling jobs --mine
 for ID in $(starling jobs --json | jq -r '.jobs[].id'); do quietly starling wait "$ID"; done
 quietly starling submit job.yaml
