@@ -21,3 +21,11 @@ END
 prints 'trained with .*/.venv/bin/python' starling submit --follow environment.yaml
 #: after --data job:prepare
 succeeds
+#: before --data job:train@latest
+echo 'import pathlib, sys; print("read", *pathlib.Path(sys.argv[1], "results/step").read_text().split())' >evaluate.py
+quietly starling run --name train --checkpoint results --wait -- python train.py
+quietly starling run --name sweep --array 2 --wait -- python train.py
+#: after --data job:train@latest
+prints 'read 300' starling logs "$(id_of '')" --follow
+#: after --data job:sweep@min:loss
+prints 'read 300' starling logs "$(id_of '')" --follow
