@@ -370,7 +370,9 @@ fn a_job_never_fails_for_a_time_limit_that_it_no_longer_has() {
         // It ended on its early warning.
         (&raised, 3_500_000, JobState::Failed),
     ] {
-        let (outcome, started_at, at) = (Outcome::TimedOut, Some(at), WallTime(ended_at));
+        let outcome = Outcome::TimedOut;
+        let started_at = Some(at);
+        let at = WallTime(ended_at);
         let ended =
             record.apply(&Change::Close { epoch, outcome, started_at, at, note: None, nodes: None }).unwrap();
         assert_eq!((ended.state, deadline(&ended)), (state, None), "{}", ended.reason);
