@@ -1,7 +1,7 @@
 //! Tenants' secrets: their names and limits, how they are stored, and which variables should have been secrets.
 //!
 //! A secret is an [object](crate::object) whose value is encrypted with AES-256-GCM. The keys are never stored in a
-//! record. docs/decisions/20-secrets.md describes the design.
+//! record. docs/development/decisions/20-secrets.md describes the design.
 
 use std::collections::BTreeMap;
 use std::fmt;

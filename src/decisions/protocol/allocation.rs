@@ -2,7 +2,7 @@
 //!
 //! A backend gets one as a `Start` that [`is_queued`], and runs nothing of the user's until a second `Start` without that
 //! mark. It reports the wait as a staging part of the kind `Room`, which is `There` once the allocation has its nodes.
-//! See docs/decisions/27-queued-allocations.md.
+//! See docs/development/decisions/27-queued-allocations.md.
 
 use starling_base::{Span, WallTime};
 use starling_model::config::NativeQueueConfig;

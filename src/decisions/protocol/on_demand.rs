@@ -1,6 +1,6 @@
 //! What the core and a backend tell each other about machines that are started on demand.
 //!
-//! See docs/decisions/30-machines-on-demand.md.
+//! See docs/development/decisions/30-machines-on-demand.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //!
 //! A machine is recorded on disk before its start, and stays recorded until `list` no longer shows it. It is stopped
 //! only after it has left the fleet, which waits for its jobs and their files. See
-//! docs/decisions/30-machines-on-demand.md.
+//! docs/development/decisions/30-machines-on-demand.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 //! every request pays for a round of its own: two syncs, two packets and a dozen wake-ups. So a change waits briefly until
 //! its batch ("cohort") has as many changes as were recently in flight at once. A lone client never waits.
 //!
-//! See docs/decisions/11-batching.md for the reasons and the cost.
+//! See docs/development/decisions/11-batching.md for the reasons and the cost.
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 //! compute for long, the bodies of streamed answers included: pages, lists, gossip and backends stay in the *pool*, the
 //! runtime that the peer was started in.
 //!
-//! Why, and what it costs: docs/decisions/12-commit-thread.md.
+//! Why, and what it costs: docs/development/decisions/12-commit-thread.md.
 
 use std::io;
 

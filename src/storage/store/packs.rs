@@ -2,7 +2,7 @@
 //! a burst, rows are compressed into blocks instead, which overlay the tables from then on.
 //!
 //! Rows are sharded by key. A checkpoint adds one block to each shard and merges at most one shard, so no step holds more
-//! than a shard in memory. See docs/decisions/02-storage.md for the reasons and the cost.
+//! than a shard in memory. See docs/development/decisions/02-storage.md for the reasons and the cost.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -5,7 +5,7 @@
 //! ("homes") first promise to accept no job below a ballot, and the new job carries that ballot. A replica promises
 //! only while it knows no job with the key, and writes the promise to disk. From then on the job itself proves that no
 //! job with a lower ballot was chosen, so the proof survives the loss of a disk. See
-//! docs/decisions/09-idempotency-keys.md.
+//! docs/development/decisions/09-idempotency-keys.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,7 @@
 //! peers that ask about one key at the same time learn of each other, and the one whose name sorts first goes first.
 //!
 //! If so many members are silent that a replica set could have accepted the job unseen, the submission is refused. If
-//! fewer are silent, the job first obtains a ballot ("rank", see `ballots`). See docs/decisions/09-idempotency-keys.md.
+//! fewer are silent, the job first obtains a ballot ("rank", see `ballots`). See docs/development/decisions/09-idempotency-keys.md.
 
 pub(crate) mod ballots;
 mod inquiry;

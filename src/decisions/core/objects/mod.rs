@@ -1,4 +1,4 @@
-//! Named, versioned objects: users' requests, and the periodic work. See docs/decisions/18-objects.md.
+//! Named, versioned objects: users' requests, and the periodic work. See docs/development/decisions/18-objects.md.
 //!
 //! An object is an ordinary register. `catalog` maps each name to a "card" with its first replicas ("origin") and a
 //! summary, `sync` copies that between members, and `naming` has the members agree on the register of a new name.

@@ -1,4 +1,4 @@
-//! Frees the names of deleted objects, by epoch-based reclamation. See docs/decisions/18-objects.md.
+//! Frees the names of deleted objects, by epoch-based reclamation. See docs/development/decisions/18-objects.md.
 //!
 //! A replica deletes ("retires") the object's register, whose card (its entry in every member's catalog) becomes a
 //! tombstone. An epoch ends once every member has reported the same tombstones from earlier epochs, and all drop those

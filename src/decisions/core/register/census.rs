@@ -218,7 +218,7 @@ impl<P> CensusCounter<'_, P> {
 
     /// How many of these jobs cannot change until a named member, which is down, has been removed. Only then does a
     /// replica accept a job that it has refused for its idempotency key (rule 9 in
-    /// docs/decisions/09-idempotency-keys.md), so the removal must not wait for them.
+    /// docs/development/decisions/09-idempotency-keys.md), so the removal must not wait for them.
     fn awaiting_removal(&self, homes: &[Home], jobs: &BTreeSet<JobId>) -> u64 {
         let is_down = |home: &Home| self.names(std::slice::from_ref(home)) && !self.members.home_alive(home);
         if !homes.iter().any(is_down) {

@@ -2,7 +2,7 @@
 //! replicas get it a moment later, batched, and only the newest change of each record. The protocol tolerates late
 //! messages anyway, and if a replica of the majority is silent, the deferred message serves as the retry.
 //!
-//! Why, and what it saves: docs/decisions/10-deferred-replication.md.
+//! Why, and what it saves: docs/development/decisions/10-deferred-replication.md.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The clock by which finished records age. It follows jumps of the wall clock slowly (docs/decisions/08-retention.md).
+//! The clock by which finished records age. It follows jumps of the wall clock slowly (docs/development/decisions/08-retention.md).
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Named, versioned objects: the one generic record, on which datasets and later kinds are built.
 //!
 //! A kind is one type that implements [`Kind`]. The register stores its value as opaque JSON in an [`ObjectRecord`], and
-//! changes it only by compare-and-swap on the version. docs/decisions/18-objects.md states the guarantees.
+//! changes it only by compare-and-swap on the version. docs/development/decisions/18-objects.md states the guarantees.
 //!
 //! An object can also list *trees* (immutable, content-addressed folders), whose copies are stored by peers called
 //! *holders*. The *catalog* is the mesh-wide list of names.

@@ -1,7 +1,7 @@
 //! Adds state (`RecordPart`) and changes (`Amendment`) to a job's record. [`JobRecord`] and [`Change`] are released
 //! types, so they cannot gain fields or variants.
 //!
-//! See docs/decisions/26-growing-released-types.md.
+//! See docs/development/decisions/26-growing-released-types.md.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The settings of a job that [`JobSpec`] has no field for.
 //!
 //! Programs build a `JobSpec` with a struct literal, so it cannot grow. Later settings are stored in one reserved entry
-//! of its `env`, and so reach every place that a spec reaches. See docs/decisions/26-growing-released-types.md.
+//! of its `env`, and so reach every place that a spec reaches. See docs/development/decisions/26-growing-released-types.md.
 
 use std::collections::BTreeMap;
 

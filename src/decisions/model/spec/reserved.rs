@@ -2,7 +2,7 @@
 //! attempt's supervisor process) are released types, which cannot gain a field.
 //!
 //! Their names and encodings are released. Only this module knows them, and all other code sees typed values.
-//! See docs/decisions/26-growing-released-types.md.
+//! See docs/development/decisions/26-growing-released-types.md.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

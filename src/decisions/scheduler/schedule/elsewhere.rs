@@ -3,7 +3,7 @@
 //!
 //! Holding nodes for such a job drains them for hours while other jobs wait. A single queue would do this only for the job
 //! at its head, but every cluster would do it for its own head at the same time. So each cluster reports what it holds, and
-//! holds nodes only for the few oldest jobs in the mesh. docs/decisions/13-backfill-reservations.md has the reasons and the measurement.
+//! holds nodes only for the few oldest jobs in the mesh. docs/development/decisions/13-backfill-reservations.md has the reasons and the measurement.
 
 use starling_base::{Instant, Span};
 

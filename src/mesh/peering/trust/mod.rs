@@ -4,7 +4,7 @@
 //! and, if it is on an earlier root, the current root with the member list. So one exchange serves a peer without the
 //! key, a peer whose certificate has expired, and a peer that missed any number of rotations. `votes` says why a new
 //! root is believed.
-//! `docs/decisions/21-trust-root.md` explains the design.
+//! `docs/development/decisions/21-trust-root.md` explains the design.
 
 mod grants;
 mod messages;

@@ -2,7 +2,7 @@
 //! jobs per message. Equal digests need no answer; if they differ, both sides read the record through the register.
 //!
 //! Digests are only hints, like everything else that prompts a replica to read. A lost or wrong digest costs time but
-//! never a record. See docs/decisions/10-deferred-replication.md for the reasons.
+//! never a record. See docs/development/decisions/10-deferred-replication.md for the reasons.
 
 use starling_base::{BoundedVec, Instant, JobId, PeerName};
 use starling_model::JobRecord;

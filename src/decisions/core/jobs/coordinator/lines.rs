@@ -2,7 +2,7 @@
 //!
 //! A job behind the head is dormant: it is an entry of about 100 bytes here, and has no timer and no placement request.
 //! It wakes when a job in front of it leaves the line. Each offer of capacity lengthens the head for a moment, so the
-//! head doubles with every round trip while capacity lasts. See docs/decisions/25-dormant-jobs.md.
+//! head doubles with every round trip while capacity lasts. See docs/development/decisions/25-dormant-jobs.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //!
 //! The job stays pending, but its record names the disk (a peer with its store) that may start the next attempt at any
 //! time. Nobody else can get that attempt until this disk has taken the clearance back. See
-//! docs/decisions/27-queued-allocations.md.
+//! docs/development/decisions/27-queued-allocations.md.
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, Home, PeerName, WallTime};

@@ -1,4 +1,4 @@
-//! Submits many jobs in one request, and handles each as if it had been submitted alone. See docs/decisions/11-batching.md.
+//! Submits many jobs in one request, and handles each as if it had been submitted alone. See docs/development/decisions/11-batching.md.
 
 use std::time::Duration;
 
