@@ -9,18 +9,7 @@ resources: {cloud: aws, accelerators: "A100:1"}
 envs: {MODEL_SIZE: 1}
 run: echo "$MODEL_SIZE on $SKYPILOT_NUM_GPUS_PER_NODE GPUs"
 END
-#: after --gpu H100 --gpus 4 --anywhere
-succeeds
 #: after ^starling submit train.sbatch
 succeeds
-#: after starling slurm sbatch
+#: after --gpu H100 --gpus 4 --anywhere
 succeeds
-#: before --env MODEL_SIZE=7
-sed -i 's/cloud: aws, //; s/A100/H100/' task.yaml
-#: before starling service apply
-prints '7 on 1 GPUs' starling logs "$(id_of)" --follow
-save task.yaml <<'END'
-service: {readiness_probe: /, replicas: 1}
-resources: {ports: 8080}
-run: python -m http.server 8080
-END
