@@ -40,13 +40,15 @@ save better-model/weights Welcome
 #: after listen = "127.0.0.1:7430"
 peer oslo
 #: file name: chat => chat.yaml
-#: file listen = "0.0.0.0:7430" => /etc/starling/oslo.toml
-#: after listen = "0.0.0.0:7430"
-echo "10.0.0.9 $(uname -n)" >>/etc/hosts
-peer oslo
-eventually 'is ready at' starling service show chat
-#: inline starling service show chat
-#: before starling key add chat --name web
-pasted=$(starling service show chat | sed -n '/^  KEY=/,/^$/p')
-prints '^HTTP/1.1 200 OK' env -u KEY sh -c "$pasted"
-prints 'does not match pinned' sh -c "${pasted/sha256\/\//sha256//A} || true"
+#: file utilization: 0.5 => scale.yaml
+#: after utilization: 0.5
+# variant FILE: the service file is valid with that line in place of its own.
+variant() { { grep -v "^$(cut -d: -f1 "$1"):" chat.yaml && cat "$1"; } | quietly starling service apply - --dry-run; }
+variant scale.yaml
+#: file first_byte_timeout => probes.yaml
+#: after first_byte_timeout
+variant probes.yaml
+#: file job:train@latest => files.yaml
+#: after job:train@latest
+quietly starling run --name train --checkpoint ./results --wait -- sh -c 'mkdir -p results && echo Hi >results/weights'
+variant files.yaml
