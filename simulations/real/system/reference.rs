@@ -1,4 +1,4 @@
-//! Generates the manual's tables of routes and metrics from what a real peer serves.
+//! Generates the manual's tables of routes and metrics from what a real peer serves, and those of causes.
 //!
 //! `STARLING_WRITE_REFERENCE=1 cargo test --test system reference::` updates the pages.
 
@@ -10,71 +10,122 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use serde_json::Value;
+use starling_model::cause::Cause;
 
 use super::cordoned::SAMPLING;
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
 use super::service_calls::{self, INGRESS, SERVE};
 
-/// Compares the generated table with the page's table that has the same header.
-fn check_table(page: &str, table: &str) {
+const END: &str = "<!-- end -->";
+
+/// Compares each part of the page that follows a `generated:` comment with what `part` makes of that comment's words.
+fn check_parts(page: &str, mut part: impl FnMut(&[&str]) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
-    let text = fs::read_to_string(&path).expect("a page");
-    let start = text.find(table.lines().next().expect("a header")).expect("the page has the table's header");
-    let end = text[start..].find("\n\n").map_or(text.len(), |length| start + length + 1);
-    if std::env::var_os("STARLING_WRITE_REFERENCE").is_some() {
-        return fs::write(path, [&text[..start], table, &text[end..]].concat())
-            .expect("the page is writable");
+    let written = fs::read_to_string(&path).expect("a page");
+    let mut generated = String::new();
+    let mut lines = written.lines();
+    while let Some(line) = lines.next() {
+        generated.extend([line, "\n"]);
+        let Some(comment) = line.strip_prefix("<!-- generated: ") else { continue };
+        let words: Vec<&str> = comment.trim_end_matches(" -->").split(' ').collect();
+        generated += &format!("\n{}\n{END}\n", part(&words));
+        let next_comment = lines.find(|line| line.starts_with("<!--"));
+        assert_eq!(next_comment, Some(END), "after {line}");
     }
-    let [written, generated] = [&text[start..end], table].map(|rows| rows.lines().collect::<BTreeSet<_>>());
-    let differing: Vec<_> = written.symmetric_difference(&generated).collect();
-    assert!(differing.is_empty(), "{page} is stale, so set STARLING_WRITE_REFERENCE=1: {differing:#?}");
+    if std::env::var_os("STARLING_WRITE_REFERENCE").is_some() {
+        return fs::write(path, generated).expect("the page is writable");
+    }
+    let [old, new] = [&written, &generated].map(|text| text.lines().collect::<BTreeSet<_>>());
+    let differing: Vec<_> = old.symmetric_difference(&new).collect();
+    assert!(written == generated, "{page} is stale, so set STARLING_WRITE_REFERENCE=1: {differing:#?}");
 }
 
-/// An operation's query parameters, and the fields of its body if that is a small object.
-fn inputs(document: &Value, operation: &Value) -> String {
-    let query = operation["parameters"].as_array().into_iter().flatten().filter(|p| p["in"] == "query");
-    let mut names: Vec<String> = query.filter_map(|p| Some(format!("`?{}`", p["name"].as_str()?))).collect();
-    let body = &operation["requestBody"]["content"]["application/json"]["schema"];
-    let body = body["$ref"].as_str().and_then(|to| document.pointer(&to[1..])).unwrap_or(body);
-    if let Some(fields) = body["properties"].as_object().filter(|fields| fields.len() <= 20) {
-        names.extend(fields.keys().map(|name| format!("`{name}`")).collect::<BTreeSet<_>>());
+/// The operations of each path, by their methods.
+type Routes = BTreeMap<String, BTreeMap<String, Value>>;
+
+/// The word after `/v1/`, by which the page groups a route.
+fn first_word(path: &str) -> &str {
+    path.trim_start_matches("/v1").split('/').nth(1).expect("a path")
+}
+
+fn table_of_routes(routes: &Routes, words: &[&str]) -> String {
+    let mut table = String::from("| Route | Permission | Purpose |\n|---|---|---|\n");
+    for word in words {
+        for (path, methods) in routes.iter().filter(|(path, _)| first_word(path) == *word) {
+            for (method, operation) in methods {
+                let [permission, summary] =
+                    ["x-permission", "summary"].map(|key| operation[key].as_str().expect(key));
+                table += &format!("| `{} {path}` | {permission} | {summary} |\n", method.to_uppercase());
+            }
+        }
     }
-    names.join(", ")
+    table
+}
+
+fn list_of_paths(routes: &Routes, words: &[&str]) -> String {
+    let mut paths = Vec::new();
+    for word in words {
+        for path in routes.keys() {
+            if first_word(path) == *word {
+                paths.push(format!("`{path}`"));
+            }
+        }
+    }
+    paths.join(", ") + "\n"
 }
 
 #[test]
 fn the_table_of_routes_is_generated() {
     let mesh = Mesh::start([Plan::new("alpha")]);
     let document = get(mesh.state("alpha"), "/v1/openapi.json").expect("the document");
-    let mut rows = BTreeMap::new();
-    for (path, methods) in document["paths"].as_object().expect("paths") {
-        for (method, operation) in methods.as_object().expect("methods") {
-            let [permission, summary] =
-                ["x-permission", "summary"].map(|key| operation[key].as_str().expect(key));
-            let (verb, inputs) = (method.to_uppercase(), inputs(&document, operation));
-            rows.insert(
-                (path, method),
-                format!("| `{verb} {path}` | {permission} | {summary} | {inputs} |\n"),
-            );
+    let mut left: Routes = serde_json::from_value(document["paths"].clone()).expect("paths");
+    // Only peers call these.
+    left.retain(|path, _| first_word(path) != "local");
+    check_parts("docs/reference/api.md", |comment| {
+        let (form, words) = comment.split_first().expect("`table` or `paths`");
+        let text = if *form == "table" { table_of_routes(&left, words) } else { list_of_paths(&left, words) };
+        left.retain(|path, _| !words.contains(&first_word(path)));
+        text
+    });
+    assert!(left.is_empty(), "name the first word of {:?} in a comment of api.md", left.keys());
+}
+
+/// The causes with this fault. The page has the remedies only where they go beyond waiting or correcting the job.
+fn table_of_causes(fault: &str) -> String {
+    let has_remedies = matches!(fault, "site" | "unknown");
+    let mut table = String::from(if has_remedies {
+        "| Code | Meaning | Remedy |\n|---|---|---|\n"
+    } else {
+        "| Code | Meaning |\n|---|---|\n"
+    });
+    let mut previous = String::new();
+    for cause in Cause::ALL {
+        if cause.fault().as_str() != fault {
+            continue;
         }
+        table += &format!("| `{}` | {} |", cause.code(), cause.meaning());
+        if has_remedies {
+            let remedy = format!(" {} |", cause.remedy());
+            table += if remedy == previous { " As above. |" } else { remedy.as_str() };
+            previous = remedy;
+        }
+        table.push('\n');
     }
-    let rows: String = rows.into_values().collect();
-    check_table(
-        "docs/reference/api.md",
-        &format!("| Route | Permission | Purpose | Input |\n|---|---|---|---|\n{rows}"),
-    );
+    table
 }
 
 #[test]
 fn the_table_of_causes_is_generated() {
-    let mut table = String::from("| Code | Fault | Meaning | Remedy |\n|---|---|---|---|\n");
-    for cause in starling_model::cause::Cause::ALL {
-        let code = cause.code();
-        let fault = cause.fault().as_str();
-        table += &format!("| `{code}` | {fault} | {} | {} |\n", cause.meaning(), cause.remedy());
+    let mut left: BTreeSet<&str> = BTreeSet::new();
+    for cause in Cause::ALL {
+        left.insert(cause.fault().as_str());
     }
-    check_table("docs/reference/causes.md", &table);
+    check_parts("docs/reference/causes.md", |comment| {
+        left.retain(|fault| *fault != comment[0]);
+        table_of_causes(comment[0])
+    });
+    assert!(left.is_empty(), "add a part for the faults {left:?} to causes.md");
 }
 
 fn scrape(state: &Path) -> String {
@@ -100,9 +151,11 @@ fn metric_row(family: &str) -> Option<String> {
     let kind = lines.next()?.rsplit(' ').next()?;
     let pairs = lines.filter_map(|line| line.split_once('{')).flat_map(|(_, labels)| labels.split("\","));
     let labels = pairs.filter_map(|pair| pair.split('=').next()).filter(|label| *label != "le");
-    let labels = Vec::from_iter(labels.map(|label| format!("`{label}`")).collect::<BTreeSet<_>>()).join(", ");
+    let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>()).join(",");
+    let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
     let suffix = if kind == "counter" { "_total" } else { "" };
-    Some(format!("| `{name}{suffix}` | {kind} | {labels} | {help} |\n"))
+    let remark = if kind == "histogram" { " (histogram)" } else { "" };
+    Some(format!("| `{name}{suffix}{labels}`{remark} | {help} |\n"))
 }
 
 /// Series that appear only some time after their cause.
@@ -151,10 +204,20 @@ fn the_table_of_metrics_is_generated() {
         let missing = LATE.iter().find(|start| !text.contains(&format!("\nstarling_{start}")));
         missing.map_or(Ok(text), |start| Err(format!("{start} is missing")))
     });
-    let rows: BTreeSet<String> = text.split("# HELP starling_").skip(1).filter_map(metric_row).collect();
-    let rows = String::from_iter(rows);
-    check_table(
-        "docs/reference/metrics.md",
-        &format!("| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n{rows}"),
-    );
+    let mut left: BTreeSet<String> = text.split("# HELP starling_").skip(1).filter_map(metric_row).collect();
+    check_parts("docs/reference/metrics.md", |comment| {
+        let (form, prefixes) = comment.split_first().expect("`table` or `names`");
+        let mut rows: Vec<String> = Vec::new();
+        for prefix in prefixes {
+            let start = format!("| `{prefix}");
+            rows.extend(left.iter().filter(|row| row.starts_with(&start)).cloned());
+            left.retain(|row| !row.starts_with(&start));
+        }
+        if *form == "table" {
+            return format!("| Metric | Meaning |\n|---|---|\n{}", rows.concat());
+        }
+        let names: Vec<&str> = rows.iter().filter_map(|row| row.split('|').nth(1)).map(str::trim).collect();
+        names.join(", ") + "\n"
+    });
+    assert!(left.is_empty(), "name the prefixes of these in a comment of metrics.md: {left:#?}");
 }

@@ -17,26 +17,65 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// The page with these rows in the table of each section. A heading without a path belongs to the document.
+/// The key of a table's row.
+fn key_of(row: &str) -> Option<&str> {
+    row.strip_prefix("| `")?.split('`').next()
+}
+
+/// The section whose keys stand under a heading. A heading without a path belongs to the document.
+fn section_of(line: &str) -> Option<&str> {
+    let title = line.strip_prefix("## ").or_else(|| line.strip_prefix("### "))?;
+    match title.split('`').nth(1).unwrap_or_default() {
+        "placement.POLICY" => Some("weights"),
+        table => Some(table.trim_start_matches("alerts.")),
+    }
+}
+
+/// A row as the page shows it, with the type and the range in one cell. A key that only opens a section has none.
+fn shown(row: &str) -> Option<String> {
+    let cells: Vec<&str> = row.trim_matches('|').split('|').map(str::trim).collect();
+    let [key, kind, range, default, meaning] = cells[..] else {
+        assert_eq!(cells[1..], [""], "five cells, or an empty row: {row}");
+        return None;
+    };
+    let kind = if kind == "true or false" { "boolean" } else { kind };
+    let value = if range.is_empty() {
+        kind.to_owned()
+    } else if ["number", "fraction", "duration", "size", "word"].contains(&kind) {
+        range.to_owned()
+    } else {
+        format!("{kind}; {range}")
+    };
+    let default = if default == "none" { "" } else { default };
+    Some(format!("| {key} | {value} | {default} | {meaning} |\n"))
+}
+
+/// The page with these rows in the table of each section. The document's own keys stay where the page has them.
 fn with_tables(page: &str, tables: &[(&str, &str)]) -> String {
     let mut tables: BTreeMap<&str, &str> = tables.iter().copied().collect();
-    let mut section = "";
-    let mut out = String::new();
-    for line in page.lines().filter(|line| !line.starts_with("| `")) {
-        out.extend([line, "\n"]);
-        if let Some(title) = line.strip_prefix("## ") {
-            section = match title.split('`').nth(1).unwrap_or_default() {
-                "placement.POLICY" => "weights",
-                table => table.trim_start_matches("alerts."),
-            };
-        } else if line.starts_with("|---") {
-            let rows = tables.remove(section).unwrap_or_else(|| panic!("no keys for a table in {section:?}"));
-            for row in rows.lines() {
-                assert_eq!(row.matches('|').count(), 6, "five cells: {row}");
-            }
-            out.push_str(rows);
+    let mut top_level = BTreeMap::new();
+    for row in tables.remove("").expect("the document's keys").lines() {
+        if let Some(text) = shown(row) {
+            top_level.insert(key_of(row).expect("a key"), text);
         }
     }
+    let mut section = "";
+    let mut out = String::new();
+    for line in page.lines() {
+        if let Some(key) = key_of(line) {
+            if section.is_empty() {
+                out += &top_level.remove(key).unwrap_or_else(|| panic!("`{key}` is no key, or has two rows"));
+            }
+            continue;
+        }
+        out.extend([line, "\n"]);
+        section = section_of(line).unwrap_or(section);
+        if line.starts_with("|---") && !section.is_empty() {
+            let rows = tables.remove(section).unwrap_or_else(|| panic!("no keys for a table in {section:?}"));
+            out.extend(rows.lines().filter_map(shown));
+        }
+    }
+    assert!(top_level.is_empty(), "add a row with only the key for {:?}", top_level.keys());
     assert!(tables.is_empty(), "add a heading and an empty table for {:?}", tables.keys());
     out
 }
@@ -58,7 +97,8 @@ fn a_written_configuration_uses_only_keys_of_the_page() {
     let page = read(&docs("reference/config.md"));
     for line in Config::default().to_toml().lines() {
         if let Some((key, _)) = line.split_once(" = ") {
-            assert!(page.contains(&format!("| `{key}` |")), "{line}");
+            let opens_section = page.lines().filter_map(section_of).any(|section| section == key);
+            assert!(opens_section || page.contains(&format!("| `{key}` |")), "{line}");
         }
     }
 }
