@@ -100,16 +100,20 @@ stage_docs() {
     stage_site
 }
 
-# Builds the manual as a site. mdBook only warns of text that it takes for an HTML tag and hides.
+# Builds both books as one site, and checks its links. mdBook only warns of text that it takes for an HTML tag and hides.
 stage_site() {
-    local version=0.5.2 program said
+    local version=0.5.2 program book said
     program=$(command -v mdbook || realpath -m "$target/mdbook-$version/bin/mdbook")
     if [[ ! -x $program ]]; then
         command -v micromamba >/dev/null || { skip "mdbook is not installed (cargo install mdbook)"; return; }
         micromamba create -q -y -p "${program%/bin/mdbook}" -c conda-forge "mdbook=$version"
     fi
-    said=$("$program" build docs 2>&1) || fail "$said"
-    [[ $said != *WARN* ]] || fail "$said"
+    # The user's book comes first, because building it empties the folder that holds the other.
+    for book in docs docs/development; do
+        said=$("$program" build "$book" 2>&1) || fail "$said"
+        [[ $said != *WARN* ]] || fail "$said"
+    done
+    python3 -B deploy/test.d/site_links.py target/book
 }
 
 stage_scripts() {

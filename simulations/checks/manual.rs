@@ -10,8 +10,8 @@ use starling_model::spec_input;
 
 use super::{prose, relative_links, root, texts};
 
-const GUIDE_PAGES_MAX: usize = 38;
-const GUIDE_WORDS_MAX: usize = 35_000;
+/// The budget of the user's book, with its generated pages and without the changelog.
+const WORDS_MAX: usize = 85_000;
 
 fn read(page: &str) -> String {
     fs::read_to_string(root().join("docs").join(page)).expect(page)
@@ -28,26 +28,40 @@ fn blocks<'a>(page: &'a str, language: &'a str) -> impl Iterator<Item = &'a str>
         .filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
 }
 
-#[test]
-fn the_guides_keep_to_their_budget() {
-    let contents = read("SUMMARY.md");
-    let (guides, _) = contents.split_once("\n# Reference\n").expect("the reference follows the guides");
-    let mut guides = relative_links(guides);
-    // The README counts in place of its translation.
-    guides.retain(|page| *page != "README.zh-CN.md");
-    guides.push("../README.md");
-    let words: usize = guides.iter().map(|page| read(page).split_whitespace().count()).sum();
-    assert!(guides.len() <= GUIDE_PAGES_MAX, "{} pages: extend an existing guide", guides.len());
-    assert!(words <= GUIDE_WORDS_MAX, "{words} words: cut what another page or a message already says");
+/// The words that hold a letter or a digit, so that the bars of a table do not count.
+fn count_words(page: &str) -> usize {
+    page.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count()
 }
 
 #[test]
-fn the_site_has_every_page() {
+fn the_users_book_keeps_to_its_budget() {
     let contents = read("SUMMARY.md");
-    let listed = relative_links(&contents);
+    let mut words = 0;
+    for page in relative_links(&contents) {
+        if page != "CHANGELOG.md" {
+            words += count_words(&read(page));
+        }
+    }
+    assert!(words <= WORDS_MAX, "{words} words: cut what another page or a message already says");
+}
+
+#[test]
+fn every_page_is_in_exactly_one_book() {
+    let docs = root().join("docs");
+    let mut listed = Vec::new();
+    for book in [docs.clone(), docs.join("development")] {
+        let contents = fs::read_to_string(book.join("SUMMARY.md")).expect("a table of contents");
+        for link in relative_links(&contents) {
+            // Each book is built into the folder of its pages, and the second replaces what is there.
+            let is_foreign = link.starts_with("../") || link.starts_with("development/");
+            assert!(!is_foreign, "{link} belongs to the other book");
+            listed.push(book.join(link));
+        }
+    }
     for (path, _) in pages() {
-        if let Some(page) = path.strip_prefix(root().join("docs")).ok().and_then(|page| page.to_str()) {
-            assert!(page == "SUMMARY.md" || listed.contains(&page), "SUMMARY.md lacks {page}");
+        if path.starts_with(&docs) && !path.ends_with("SUMMARY.md") {
+            let times = listed.iter().filter(|page| **page == path).count();
+            assert_eq!(times, 1, "list {} once in the SUMMARY.md of its book", path.display());
         }
     }
 }
