@@ -18,11 +18,5 @@ starling() {
 }
 account=ada
 #: replace FINGERPRINT => $FINGERPRINT
-#: inline starling context list
-#: inline starling context use NAME
-#: inline starling --context NAME jobs
-#: inline starling logout
-#: inline starling context rm NAME
-#: replace NAME => berlin
 #: before --admin
 account=root

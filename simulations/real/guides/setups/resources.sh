@@ -2,12 +2,14 @@
 save /etc/starling/berlin.toml <<'END'
 gpu_driver = "570.86"
 cuda = "12.8"
-local.container_runtime = "/bin/true"
 nodes = [{name = "a", gpu = "H100", gpus = 8, cpus = 64, memory = "1T"}]
 END
 peer berlin --backend local
 project embed.py
 #: file min_cuda => job.yaml
+#: file gpu_driver => versions.toml
+#: after gpu_driver
+quietly starling config check versions.toml
 #: after --gpus 0.25
 succeeds
 #: file set_per_process_memory_fraction => fraction.py
