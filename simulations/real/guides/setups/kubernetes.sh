@@ -80,3 +80,4 @@ restart tenants.toml
 prints '^vision' starling run --cluster outside --tenant vision --follow -- cat /var/run/secrets/kubernetes.io/serviceaccount/namespace
 #: inline kubectl drain NODE --delete-emptydir-data
 #: replace NODE => node1
+#: untested service.k8s.aws/nlb => it needs a cluster at Amazon EKS

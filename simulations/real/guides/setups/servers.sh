@@ -9,4 +9,3 @@ eventually alive starling cluster list
 eventually ready starling node list
 #: inline starling doctor --run
 #: replace cf0066b641e613f8 => "$(starling node token list --json | jq -r '.tokens[0].id')"
-#: inline starling agent --leave

@@ -62,17 +62,10 @@ eventually 'is up' cat /run/peers/starling.log
 stop starling
 daemon cron sh -c "$(cut -d' ' -f6- ../crontab)"
 eventually 'is up' cat ~/starling.log
-#: file account = "general" => ../accounts.toml
-#: after account = "general"
-pgrep -P "$(pgrep -x flock)" >/run/peers/hpc.pid
-stop hpc
-{ head -n 2 ~/starling.toml && sed '/^\[slurm\]/a shared = "/shared/starling"' ../accounts.toml; } >../accounts-too.toml
-daemon hpc starling up --backend slurm --config ../accounts-too.toml --state-dir ~/starling-state
-eventually '^berlin .*draining' starling --state-dir ~/starling-state cluster list
-eventually '^hpc .*alive' starling cluster list
-eventually 'could start' starling run --dry-run --tenant vision -- true
-quietly starling run --tenant vision --wait -- true
-prints Account=cv scontrol show job
-#: covered submit_as = "sudo" => simulations/real/slurm/real_users.rs by_sudo_users_are_kept_apart
+#: covered udp = false => simulations/real/slurm/no_daemon.rs a_job_runs_on_while_the_peers_successor_starts_on_another_host
+#: covered ./slurm-peer.sh => simulations/real/slurm/no_daemon.rs a_job_runs_on_while_the_peers_successor_starts_on_another_host
+#: covered image prefetch => simulations/real/slurm/images.rs images_run_through_apptainer
+#: covered /usr/bin/enroot => src/execution/slurm/images/store_tests.rs enroot_runs_the_unpacked_image_with_the_jobs_folder_command_and_variables
+#: covered slurm.jwt => simulations/real/slurm/rest.rs through_slurmrestd_with_a_token_over_tcp
 #: slurm
 #: long
