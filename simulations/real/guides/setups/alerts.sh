@@ -1,13 +1,17 @@
 # shellcheck shell=bash
+# bad-nodes.sh goes on from here, and checks that the webhooks are called.
 save /etc/starling/oslo.toml <<'END'
 nodes = [{name = "gpu-1", gpu = "H100", gpus = 8}, {name = "gpu-2", gpu = "H100", gpus = 8}]
-health = {command = 'if [ -e "/run/$STARLING_NODE.broken" ]; then echo fan 3 has stopped; exit 1; fi', every = "1s"}
 [alerts]
 notify_after = "1s"
 END
 program page <<'END'
 #!/bin/sh
 cat >>/run/paged
+END
+program mail-user <<'END'
+#!/bin/sh
+cat >>/run/mailed
 END
 save /run/hooks.py <<'END'
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -21,18 +25,17 @@ class Hook(BaseHTTPRequestHandler):
 HTTPServer(("127.0.0.1", 80), Hook).serve_forever()
 END
 daemon hooks python /run/hooks.py
+project
 #: replace https://hooks.example.com => http://127.0.0.1
-#: replace https://tickets.example.com => http://127.0.0.1
+#: replace http://alertmanager:9093 => http://127.0.0.1
 #: file name = "ops" => ops.toml
-#: after name = "ops"
-cat ops.toml >>/etc/starling/oslo.toml
+#: file name = "alertmanager" => alertmanager.toml
+#: after name = "alertmanager"
+cat ops.toml alertmanager.toml >>/etc/starling/oslo.toml
 peer oslo --backend local
-#: before starling node list
-touch /run/gpu-2.broken
-eventually '^/starling .*node-failed' cat /run/peers/hooks.log
-#: file name = "repairs" => repairs.toml
-#: after name = "repairs"
-cat repairs.toml >>/etc/starling/oslo.toml
-touch /run/gpu-1.broken
+#: file name = "mail" => mail.toml
+#: after name = "mail"
+cat mail.toml >>/etc/starling/oslo.toml
 peer oslo --backend local
-eventually '^/hooks/starling .*oslo/gpu-1' cat /run/peers/hooks.log
+#: after starling run --notify
+eventually succeeded cat /run/mailed

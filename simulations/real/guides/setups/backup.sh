@@ -11,10 +11,6 @@ quietly starling user add ada --tenant default
 stop berlin
 unset STARLING_STATE
 peer oslo
-#: inline starling token add NAME
-#: replace NAME => ada
-#: inline starling jobs --state pending,running
-#: inline starling job release ID
 #: replace ID => waiting
 #: after starling job release ID
 quietly starling wait waiting

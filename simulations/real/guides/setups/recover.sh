@@ -6,26 +6,17 @@ quietly starling run --name queued --hold -- true
 stop paris KILL
 #: before starling incident list
 eventually paris starling incident list
-#: inline starling mesh support-bundle
-#: inline starling storage show
-#: inline starling peer rm --force NAME
-#: replace NAME => paris
-#: inline starling peer token --no-admit
 #: after starling peer token --no-admit
 chmod -R u+w /var/lib/paris
 mv /var/lib/paris /var/lib/lost-disk
 peer paris
 eventually '^paris .*alive.*H100' starling cluster list
-#: inline starling storage verify
-#: inline starling mesh recover
 #: before starling mesh recover$
 quietly starling run --name stranded --cluster berlin -- sleep 600
 stop oslo KILL
 stop paris KILL
 eventually '^oslo .*(suspect|lost)' starling cluster list
 eventually '^paris .*(suspect|lost)' starling cluster list
-#: inline starling mesh recover --yes
-#: inline starling job release ID
 #: replace ID => stranded
 #: after starling job release ID
 eventually running starling job show stranded

@@ -1,0 +1,4 @@
+# shellcheck shell=bash
+identity_provider
+peer berlin
+#: replace https://id.example.org => "$ISSUER"
