@@ -116,6 +116,7 @@ stage_parsl() { with_python_tools parsl slurm_clients.py parsl; }
 stage_snakemake() { with_python_tools snakemake slurm_clients.py snakemake; }
 
 # llama.cpp serves a real model, which OpenAI's client calls during a rolling update and while a cluster is killed.
+# Then torchrun fine-tunes another on two agents, as docs/how-to/fine-tune.md does.
 stage_real_model() {
     local version=9222
     local program=${STARLING_LLAMA_SERVER:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/llama.cpp-$version/bin/llama-server}
@@ -127,7 +128,10 @@ stage_real_model() {
         }
         micromamba create -q -y -p "${program%/bin/llama-server}" -c conda-forge "llama.cpp=$version=cpu*"
     fi
+    # The client of Hugging Face overflows epoll if it inherits a timeout of more than 24 days.
+    export HF_HUB_ETAG_TIMEOUT=300
     with_python_tools real-model real_model.py "$program"
+    with_frameworks with_python_tools real-model finetune.py
 }
 
 # Calls FastAPI, gRPC and Gradio during rolling updates, and counts the requests that a hung replica costs.
