@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs a Slurm cluster's peer as a chain of batch jobs, at a site that allows no daemon. See docs/reference/slurm.md.
+# Runs a Slurm cluster's peer as a chain of batch jobs, at a site that allows no daemon. See docs/how-to/slurm.md.
 #
 #     slurm-peer.sh [OPTION OF sbatch]... -- [FLAG OF starling up]...
 #

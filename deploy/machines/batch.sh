@@ -1,5 +1,5 @@
 #!/bin/sh
-# The three commands of a pool whose machines are batch jobs that run an agent. See docs/reference/on-demand.md.
+# The three commands of a pool whose machines are batch jobs that run an agent. See docs/how-to/on-demand.md.
 #
 #     batch.sh slurm|pbs|lsf start [OPTION OF sbatch, qsub OR bsub]...
 #     batch.sh slurm|pbs|lsf stop|list

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Borrows GPUs from another mesh: each machine is an agent that runs there as a preemptible job. See docs/reference/lending.md.
+# Borrows GPUs from another mesh: each machine is an agent that runs there as a preemptible job. See docs/how-to/lending.md.
 #
 #     borrow.sh start|stop|list FLAG...
 #

@@ -1,5 +1,5 @@
 #!/bin/sh
-# An example of a pool's commands for Amazon EC2. It has not been run against EC2. See docs/reference/on-demand.md.
+# An example of a pool's commands for Amazon EC2. It has not been run against EC2. See docs/how-to/on-demand.md.
 #
 #     ec2.sh start FLAG...
 #     ec2.sh stop|list

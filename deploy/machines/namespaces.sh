@@ -1,5 +1,5 @@
 #!/bin/sh
-# Imitates a provider, to try machines on demand without an account. docs/reference/on-demand.md has the configuration.
+# Imitates a provider, to try machines on demand without an account. docs/how-to/on-demand.md has the configuration.
 #
 #     namespaces.sh start|stop|list FOLDER
 #

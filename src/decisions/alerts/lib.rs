@@ -1,6 +1,6 @@
 //! Alerts and incidents, as pure functions over a peer's view of the mesh. `observe` finds what is wrong, [`Book`] groups
 //! the alerts into incidents and tracks when each began, and [`Line`] decides which member sends the notification.
-//! docs/reference/incidents.md states the guarantees.
+//! docs/how-to/alerts.md states the guarantees.
 //!
 //! Every peer does this independently, from its own observations and from gossip. Nothing here makes decisions about jobs.
 #![warn(missing_docs)]

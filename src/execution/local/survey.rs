@@ -19,7 +19,7 @@ impl AttemptReconciler {
     pub(super) fn check_removals(&self) -> Option<Check> {
         self.tracked_keys().into_iter().find_map(|key| {
             let text = format!("job {}: {}", key.job, container::removal::obstacle(&self.dir(key))?);
-            Some(probe::check(Verdict::Failed, text, "See docs/reference/containers.md.".into()))
+            Some(probe::check(Verdict::Failed, text, "See docs/how-to/containers.md.".into()))
         })
     }
 

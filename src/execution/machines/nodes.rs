@@ -415,7 +415,7 @@ impl Nodes {
             self.fleet.machines.values().any(|machine| has_runtime(machine) == Some(true));
         let remarks = self.pools.iter().flat_map(|(name, pool)| pool.remarks(name));
         let mut checks: Vec<Check> =
-            remarks.map(|text| warning(text, "See docs/reference/on-demand.md.")).collect();
+            remarks.map(|text| warning(text, "See docs/how-to/on-demand.md.")).collect();
         for (id, machine @ Machine { name, .. }) in &self.fleet.machines {
             if others_run_images && has_runtime(machine) == Some(false) {
                 let text =

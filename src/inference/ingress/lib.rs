@@ -1,7 +1,7 @@
 //! Takes requests for inference services, and carries them to a replica in any cluster.
 //!
 //! The crate `serving` makes the decisions, and this one does their I/O, on its own threads. [`Ingress`] is its handle,
-//! and docs/reference/ingress.md describes what callers see.
+//! and docs/how-to/ingress.md describes what callers see.
 //!
 //! A request passes through these folders, each of which imports only those after it:
 //!

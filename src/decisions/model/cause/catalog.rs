@@ -249,7 +249,7 @@ causes! {
         "Submit it again with `--image`.";
     NoImages, "no-images", Site,
         "No container runtime is usable, and the job has an image.",
-        "Ask the operator of CLUSTER to install or repair Podman or Docker. `starling doctor` there says what is wrong.";
+        "Ask the operator of CLUSTER to install or repair Podman or Docker, or Apptainer on Slurm. `starling doctor` there says what is wrong.";
     Kubernetes, "kubernetes", Job,
         "The job's pod settings need Kubernetes.",
         "Submit the job again without them.";

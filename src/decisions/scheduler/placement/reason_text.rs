@@ -89,7 +89,7 @@ impl fmt::Display for Reason {
             ),
             Self::Requirement(unmet) => write!(f, "{unmet}"),
             Self::NoImages => f.write_str(
-                "runs no images: neither podman nor docker is installed and usable (see `starling doctor` there)",
+                "runs no images: neither podman nor docker is installed and usable, nor Apptainer on Slurm (see `starling doctor` there)",
             ),
             Self::GpuModel { wanted, have } => {
                 let have = if have.is_empty() { "no GPU".to_owned() } else { have.join(", ") };

@@ -25,7 +25,7 @@ const RANKS_COMPARED_MAX: u32 = 64;
 const TIGHT_MAX: usize = 16;
 /// The step to which fragmentation is rounded, in thousandths of a GPU. Among nodes that are then equal, the fullest is
 /// taken: the mix is only an estimate, so small differences should not outweigh tight packing.
-/// docs/reference/scheduling.md has the measurements.
+/// docs/development/evaluations.md#packing has the measurements.
 const STEP: i128 = 40;
 /// The total weight of requests at which the mix halves all of its counts, so that old requests fade.
 const MIX_HALVING_WEIGHT: u64 = 4_096;

@@ -3,7 +3,7 @@
 use starling_base::Span;
 use starling_serving::Holdup;
 
-/// Why a request was not answered by a replica. docs/reference/ingress.md lists them.
+/// Why a request was not answered by a replica. docs/how-to/ingress.md lists them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Problem {
     BadBody,

@@ -16,7 +16,7 @@ pub struct UsageArgs {
     /// The start of the period: an age (30d), a date (2026-06-01, in UTC) or a time (2026-06-01T00:00:00+02:00)
     #[arg(long, value_name = "WHEN", default_value = "30d")]
     pub since: String,
-    /// The end of the period [default: now]
+    /// The end of the period (default: now)
     #[arg(long, value_name = "WHEN")]
     pub until: Option<String>,
     /// Group by these, separated by commas
