@@ -65,7 +65,7 @@ pub fn write(caps: &TenantCaps, labels: &mut BTreeMap<String, String>) {
     }
 }
 
-fn read<'a>(labels: &'a BTreeMap<String, String>, prefix: String) -> impl Iterator<Item = (&'a str, Cap)> {
+fn read(labels: &BTreeMap<String, String>, prefix: String) -> impl Iterator<Item = (&str, Cap)> {
     let found = labels.range(prefix.clone()..).take_while(move |(key, _)| key.starts_with(&prefix));
     found.filter_map(|(key, value)| {
         let (tenant, model) = key.strip_prefix(PREFIX)?.split_once('/')?;
