@@ -177,3 +177,9 @@ fn an_array_may_fail_for_a_lost_result_that_a_peer_adopts_later() {
 fn an_interrupted_second_request_does_not_end_a_first_quota() {
     holds(&run_up_to(9_636_367_090, Form::Logs));
 }
+
+#[test]
+fn another_tenants_allocation_may_start_while_its_peer_is_down() {
+    let forms = Mix::draw_up_to(7_312_874, Form::Caps).forms();
+    holds(&run(7_312_874, &super::Fixed::only(forms)));
+}

@@ -193,7 +193,10 @@ impl World {
         self.check_order();
         self.check_later_start();
         self.check_not_cancelled_at_site(i, key);
-        self.check_limit(i, key);
+        // Another tenant's allocation may start by itself, while its peer is down and so knows nothing.
+        if running.tenant == super::shapes::TENANT || !self.has_passed_gate(i, key) {
+            self.check_limit(i, key);
+        }
         let work = Span(500_000 + self.rng.below(self.scenario.work_max.0 - 500_000));
         let work = if super::gangs::works_long(&start) { super::gangs::OBSTACLE_WORKS } else { work };
         let work = self.limit_attempt(i, &start).unwrap_or(work);

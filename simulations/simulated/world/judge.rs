@@ -232,7 +232,7 @@ impl World {
     }
 
     /// I5 at the moment of a start: GPUs of the tenant that run anywhere, by those who know that it is limited. Once
-    /// all have known, nobody starts anything without knowing, a new disk or not.
+    /// all have known, no peer starts anything without knowing, a new disk or not.
     pub(super) fn check_limit(&mut self, i: usize, key: AttemptKey) {
         let Some(limit) = self.scenario.limit else { return };
         let counts = |e: &&Execution| e.limited && e.until.is_none() && !self.sleeps_past_its_end(e);
