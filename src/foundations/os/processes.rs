@@ -4,8 +4,9 @@
 
 mod stat;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use rustix::io::Errno;
@@ -19,6 +20,9 @@ pub use self::stat::Stat;
 
 /// Environment variable that carries an attempt's cookie, a value that tells its processes from all others.
 pub const COOKIE_VARIABLE: &str = "STARLING_ATTEMPT";
+
+/// How often [`descendants`] walks a tree that keeps changing.
+const WALKS_MAX: u32 = 4;
 
 /// The identity of a process. Its start time tells it from later ones with the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -110,6 +114,9 @@ pub fn own() -> std::io::Result<ProcessId> {
 }
 
 /// Lists all processes that can be read. They keep running meanwhile, so the list is no snapshot.
+///
+/// If each of a machine's supervisors called this, the cost would grow with the square of its jobs. So it is only for
+/// processes that are no [`descendants`] of a known one.
 pub fn all() -> Vec<Process> {
     pids().unwrap_or_default().into_iter().filter_map(read).collect()
 }
@@ -127,7 +134,8 @@ pub(crate) fn threads(pid: i32) -> Vec<i32> {
 
 /// Whether the kernel lists the children of each thread.
 fn has_child_lists() -> bool {
-    fs::exists("/proc/thread-self/children").unwrap_or(false)
+    static HAS_LISTS: OnceLock<bool> = OnceLock::new();
+    *HAS_LISTS.get_or_init(|| fs::exists("/proc/thread-self/children").unwrap_or(false))
 }
 
 /// The children that the kernel lists for these threads of a process.
@@ -150,8 +158,49 @@ fn walk(root: i32, mut children_of: impl FnMut(i32) -> Vec<Process>) -> Vec<Proc
     found
 }
 
+/// The children of a process. Like [`listed_descendants`], this may skip one.
+pub fn children(parent: i32) -> Vec<Process> {
+    let mut found = if has_child_lists() {
+        listed_children(parent, &threads(parent)).into_iter().filter_map(read).collect()
+    } else {
+        all()
+    };
+    found.retain(|child| child.parent == parent);
+    found
+}
+
 /// All processes that descend from `root`, parents first. Orphans stay in the tree only if `root` is a subreaper.
+///
+/// A walk may skip a process while another one exits, so the tree is walked until two walks agree. The result has what
+/// any of them has found.
 pub fn descendants(root: i32) -> Vec<Process> {
+    let mut found = listed_descendants(root);
+    if !has_child_lists() {
+        return found;
+    }
+    let ids = |walk: &[Process]| walk.iter().map(|process| process.id).collect::<BTreeSet<_>>();
+    let mut last = ids(&found);
+    for _ in 1..WALKS_MAX {
+        let next = listed_descendants(root);
+        let present = ids(&next);
+        // An orphan has a new parent by now, so the newest walk counts.
+        found.retain(|process| !present.contains(&process.id));
+        found.splice(..0, next);
+        if present == last {
+            break;
+        }
+        last = present;
+    }
+    found
+}
+
+/// The descendants of this process.
+pub fn own_descendants() -> Vec<Process> {
+    descendants(rustix::process::getpid().as_raw_nonzero().get())
+}
+
+/// Finds the descendants among all processes, on a kernel that does not list children.
+fn scanned_descendants(root: i32) -> Vec<Process> {
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
     for process in all() {
         children.entry(process.parent).or_default().push(process);
@@ -163,12 +212,9 @@ pub fn descendants(root: i32) -> Vec<Process> {
 /// nothing. A list may skip a child while another one exits, so this is only for callers that look again.
 pub fn listed_descendants(root: i32) -> Vec<Process> {
     if !has_child_lists() {
-        return descendants(root);
+        return scanned_descendants(root);
     }
-    walk(root, |parent| {
-        let children = listed_children(parent, &threads(parent)).into_iter().filter_map(read);
-        children.filter(|child| child.parent == parent).collect()
-    })
+    walk(root, children)
 }
 
 /// Reads the [`Stat`] of these processes and of their descendants, at most `limit` in all, beginning with the last root.
@@ -375,6 +421,32 @@ mod tests {
         assert_eq!(file_of(pid, "comm").expect("reads"), Some(b"\xff\n".to_vec()));
         assert!(all().iter().any(|process| process.id.pid == pid));
         child.wait().expect("ends with its input");
+    }
+
+    #[test]
+    fn a_tree_is_found_without_reading_other_processes() {
+        let start = |script: &str| {
+            let piped = std::process::Stdio::piped;
+            let mut command = std::process::Command::new("sh");
+            let mut child =
+                command.args(["-c", script]).stdin(piped()).stdout(piped()).spawn().expect("starts");
+            io::Read::read_exact(child.stdout.as_mut().expect("piped"), &mut [0]).expect("it has forked");
+            child
+        };
+        let mut tree = start("( (echo; read line); true ); true");
+        let mut others = start("exec 3<&0; for _ in $(seq 200); do read line <&3 & done; echo; wait");
+        let reads = || -> u64 {
+            let counters = fs::read_to_string("/proc/thread-self/io").expect("the kernel counts reads");
+            counters.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse().ok()).expect("a count")
+        };
+        let root = i32::try_from(tree.id()).expect("a pid");
+        let before = reads();
+        let found = descendants(root);
+        let count = reads() - before;
+        assert_eq!(Vec::from_iter(found.iter().map(|process| process.parent)), [root, found[0].id.pid]);
+        assert!(count < 200, "{count} reads");
+        tree.wait().expect("ends with its input");
+        others.wait().expect("ends with its input");
     }
 
     #[test]

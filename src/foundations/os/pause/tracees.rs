@@ -37,9 +37,7 @@ type Request = Box<dyn FnOnce(&mut Tracees) + Send>;
 pub fn reap_child() -> rustix::io::Result<Option<(rustix::process::Pid, WaitStatus)>> {
     let is_holding = lock(&IS_HOLDING);
     if *is_holding {
-        let own = Pid::this().as_raw();
-        let mut ended =
-            processes::all().into_iter().filter(|process| process.parent == own && process.zombie);
+        let mut ended = processes::children(Pid::this().as_raw()).into_iter().filter(|child| child.zombie);
         return Ok(ended.find_map(|child| reap(child.id.pid)));
     }
     loop {

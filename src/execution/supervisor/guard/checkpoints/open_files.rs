@@ -29,9 +29,10 @@ impl Guard {
             return;
         }
         let Ok(guard) = processes::own() else { return };
-        let mut all = processes::all();
-        // A container's processes do not descend from the guard (this supervisor process), so all younger processes are
-        // checked. Those of other jobs write to other files.
+        // A container daemon's processes and Slurm's steps do not descend from the guard (this supervisor process), so
+        // all younger processes are checked then. Those of other jobs write to other files.
+        let has_others = self.spec.containers.is_some() || self.spec.is_scheduled();
+        let mut all = if has_others { processes::all() } else { processes::own_descendants() };
         all.retain(|process| process.id.start >= guard.start && process.id != guard);
         let mut found = OpenFiles::default();
         for process in &all {

@@ -160,7 +160,7 @@ pub(crate) fn is_handled(leader: i32, signal: Signal) -> bool {
     fn below(node: &ProcessNode, signal: Signal) -> bool {
         node.handles(signal) && !node.is_launcher() || node.children.iter().any(|child| below(child, signal))
     }
-    let all = processes::all();
+    let all = processes::own_descendants();
     all.iter().filter(|p| p.group == leader).any(|p| below(&ProcessNode::read(p.id, &all, 0), signal))
 }
 
@@ -186,11 +186,12 @@ pub(crate) fn fate(process: &Process, all: &[Process], signal: Signal) -> Signal
 }
 
 impl SignalDelivery {
-    /// Sends the notice to the rank whose process group has this leader, which must not be reaped yet.
+    /// Sends the notice to the rank whose process group has this leader, which is a child that is not reaped yet.
     ///
     /// The `spared` processes count as programs that handle the signal, but the caller must get it to them.
     pub fn send(leader: i32, signal: Signal, is_final: bool, spared: &[ProcessId]) -> Self {
-        let all: Vec<Process> = processes::all().into_iter().filter(|process| !process.zombie).collect();
+        let mut all = processes::own_descendants();
+        all.retain(|process| !process.zombie);
         let group: Vec<&Process> = all.iter().filter(|p| p.group == leader || p.id.pid == leader).collect();
 
         let mut this = Self {

@@ -48,15 +48,14 @@ impl AttemptProcesses {
         if let Some(cgroup) = &self.cgroup {
             cgroup.kill();
         }
-        processes::kill_all(&processes::descendants(getpid().as_raw_nonzero().get()));
+        processes::kill_all(&processes::own_descendants());
     }
 }
 
 /// Reaps the other children. A killed podman container becomes a zombie of this process, and podman takes it for
 /// running until it is reaped.
 fn reap_all_but(spared: Pid) {
-    let own = getpid().as_raw_nonzero().get();
-    let children = processes::all().into_iter().filter(|process| process.parent == own);
+    let children = processes::children(getpid().as_raw_nonzero().get()).into_iter();
     for pid in children.filter_map(|child| Pid::from_raw(child.id.pid)).filter(|pid| *pid != spared) {
         // A child that still runs is tried again at the next call.
         let _ = waitpid(Some(pid), WaitOptions::NOHANG);

@@ -32,6 +32,9 @@ const RUNTIME_WITHIN: Span = Span::secs(10);
 const HELPER_WITHIN: Span = Span::millis(300);
 /// The number of searches in a row that must find no new process. A single one may miss a process that forks and exits.
 const EMPTY_SEARCHES: u32 = 2;
+const SEARCH_EVERY: Span = Span::millis(500);
+/// Whatever appears in a frozen cgroup is frozen too, so a job that is wholly inside one needs few searches.
+const SEARCH_FROZEN_EVERY: Span = Span::secs(10);
 
 /// What a process is to the attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,6 +62,8 @@ pub(super) struct Freezer {
     asked_helpers: Vec<PauseClient>,
     /// The processes that are older than the guard, each with its inode in /proc, which a reused id does not share.
     older: RefCell<BTreeSet<(i32, u64)>>,
+    /// Whether a pause has found a process of the job outside its cgroup.
+    has_outsiders: bool,
     is_jax_gang: bool,
 }
 
@@ -86,6 +91,7 @@ impl Freezer {
             helpers: Vec::new(),
             asked_helpers: Vec::new(),
             older: RefCell::default(),
+            has_outsiders: false,
             is_jax_gang,
         }
     }
@@ -143,12 +149,14 @@ impl Freezer {
         if self.spec.is_launcher() {
             return Vec::new();
         }
-        let mut rest = self.younger();
+        // The steps that a script starts with `srun` do not descend from the guard.
+        let mut rest =
+            if self.spec.inherit { self.younger() } else { processes::listed_descendants(self.guard.pid) };
+        rest.retain(|process| !process.zombie);
         let mut found = Vec::new();
         let mut parents = BTreeSet::new();
         rest.retain(|process| {
             let is_child = process.parent == self.guard.pid;
-            // The steps that a script starts with `srun` do not descend from the guard.
             let step = || (self.spec.inherit && self.has_cookie(process)).then_some(ProcessRole::Job);
             let role = if is_child { self.role_of_child(process) } else { step() };
             found.extend(role.map(|role| (*process, role)));
@@ -235,6 +243,12 @@ impl Freezer {
         Ok(())
     }
 
+    /// How long a complete pause may go without [`Self::keep_paused`].
+    pub fn search_every(&self) -> Span {
+        let is_enclosed = self.cgroup.is_some() && !self.spec.inherit && self.spec.containers.is_none();
+        if is_enclosed && !self.has_outsiders { SEARCH_FROZEN_EVERY } else { SEARCH_EVERY }
+    }
+
     /// Holds what has appeared since, such as a step that Slurm was still starting.
     pub fn keep_paused(&mut self) -> Result<(), String> {
         self.hold_all(1).map(drop)
@@ -254,7 +268,9 @@ impl Freezer {
                 processes::signal(watcher.id, Signal::KILL);
             }
             for found in others {
-                held.insert(found.0.id);
+                if held.insert(found.0.id) && self.needs_tracing(&found) {
+                    self.has_outsiders = true;
+                }
                 match self.tracer.hold(found.0.id) {
                     Ok(true) => empty = 0,
                     Err(error) if self.needs_tracing(&found) => {

@@ -255,8 +255,16 @@ impl Guard {
 
     /// How often to check for a renewal.
     pub(crate) fn poll_interval(&self) -> Option<Span> {
-        let usual = self.deadline?.poll_interval();
-        Some(if self.lease_pause.is_paused() { usual.min(ASK_EVERY) } else { usual })
+        let deadline = self.deadline?;
+        let usual = deadline.poll_interval();
+        if self.lease_pause.is_paused() {
+            Some(usual.min(ASK_EVERY))
+        } else if self.asker.is_none() && !deadline.is_overdue(clock::now()) {
+            // A lease file keeps its renewal until it is read, whereas a remote lease counts from the last question.
+            Some(usual.scale(2, 1))
+        } else {
+            Some(usual)
+        }
     }
 
     /// Turns a failure that a pause may have caused into an interruption, which does not count against the job's

@@ -20,7 +20,6 @@ use crate::guard::leases::deadline::Deadline;
 use crate::guard::leases::watchdog::{WatchdogHandle, set_timer};
 
 const RETRY_AFTER: Span = Span::millis(20);
-const SEARCH_EVERY: Span = Span::millis(500);
 /// The bounds of the time between two checks that the job can be paused. That time grows with the job's age.
 const CHECK_MIN: Span = Span::secs(1);
 const CHECK_MAX: Span = Span::secs(60);
@@ -166,7 +165,7 @@ impl PauseControl {
             state.failure = failure;
             drop(state);
             let may_run = |state: &LeasePauseState| clock::now() < state.deadline.pause_at();
-            let wait = if is_complete { SEARCH_EVERY } else { RETRY_AFTER };
+            let wait = if is_complete { freezer.search_every() } else { RETRY_AFTER };
             if !self.sleep(|state| if may_run(state) { Instant(0) } else { clock::now() + wait }) {
                 return Ok(false);
             }

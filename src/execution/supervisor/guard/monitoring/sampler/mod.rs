@@ -38,6 +38,9 @@ const SNAPSHOT_POLL: Span = Span::millis(25);
 /// On a shared file system, the pause after such a check is this many times as long as the check.
 const PAUSE_PER_POLL: u64 = 100;
 
+/// While a job does nothing, only one in this many samples is published at once. The others follow with it.
+const IDLE_ROUNDS: u32 = 6;
+
 /// The samples so far, and what the next one is compared with.
 #[derive(Debug, Default)]
 struct Recording {
@@ -228,6 +231,8 @@ impl SamplerThread {
         let mut before = (began, 0.0);
         let mut exact_due = began;
         let mut paused = Span::ZERO;
+        let mut memory_bytes = 0.0;
+        let mut idle_rounds = 0;
         for round in 0_u32.. {
             // Counted from the start, so that every step gets one sample.
             let wait = Span(every.0 - clock::now().since(began).0 % every.0.max(1));
@@ -252,9 +257,16 @@ impl SamplerThread {
             recording.add_gpus(now, &readings, f64::from(self.sampling.milli) / 1e3);
             recording.samples.measure(samples::CPU, now.since(began), cores);
             recording.samples.measure(samples::MEMORY, now.since(began), usage.memory_bytes);
+            let has_same_memory =
+                std::mem::replace(&mut memory_bytes, usage.memory_bytes) == usage.memory_bytes;
+            let is_idle =
+                cores == 0.0 && has_same_memory && readings.is_empty() && !recording.has_new_reports;
             drop(recording);
             self.shared.note_faults(&readings);
-            self.shared.publish(false);
+            if !is_idle || idle_rounds % IDLE_ROUNDS == 0 {
+                self.shared.publish(false);
+            }
+            idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
             if let Some(monitor) = &self.monitor {
                 monitor.check_memory(Bytes(usage.memory_bytes as u64), || {
                     let began = clock::now();
