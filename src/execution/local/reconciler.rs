@@ -11,10 +11,12 @@
 //! - If a guard dies, the attempt's remaining processes are killed before its end is reported (`orphan.rs`).
 
 mod adoption;
+mod starts;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::{fs, io};
 
@@ -25,27 +27,25 @@ use starling_model::Outcome;
 use starling_model::config::ExtraConfig;
 use starling_model::files::staging::Staging;
 use starling_model::resources::topology::Topology;
-use starling_model::spec::grace;
 use starling_os::{clock, private, shared_folder};
-use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempts::folder;
 use starling_supervisor::attempts::folder::{AttemptDir, Binding, Stop, ended_now};
 use starling_supervisor::container::probe::ContainerRuntime;
+use starling_supervisor::guard;
 use starling_supervisor::isolation::Isolation;
 use starling_supervisor::isolation::socket_scope::SocketScope;
 use starling_supervisor::leases::lease::Lease;
 use starling_supervisor::leases::unpausable;
 use starling_supervisor::leases::unpausable::Unpausable;
-use starling_supervisor::resources::{cgroup, limits};
-use starling_supervisor::{container, environment, guard, secrets};
+use starling_supervisor::resources::limits;
 use tokio::sync::Notify;
 
-use super::guard_spec::guard_spec;
+use self::turns::Turns;
 use super::health::GpuSlots;
 use super::nodes::Nodes;
 use super::{LocalConfig, orphan};
-use crate::guard_spec::AttemptHost;
 
 /// The number of locks that attempts share. Each serialises the commands and checks of its attempts.
 const LOCKS: usize = 64;
@@ -55,6 +55,8 @@ const LOCKS: usize = 64;
 struct TrackedAttempt {
     /// The guard's process, if this run of the peer has started it.
     child: Option<Child>,
+    /// Whether the attempt has its folder, and its guard waits for a turn to start.
+    is_waiting: bool,
     /// Whether this run of the peer has told the core of the start.
     is_start_reported: bool,
     /// Whether a failure to close the attempt has been logged, which happens only once.
@@ -75,6 +77,7 @@ pub struct AttemptReconciler {
 
     // Attempts.
     attempts: Mutex<BTreeMap<AttemptKey, TrackedAttempt>>,
+    turns: Mutex<Turns>,
     /// The [`LOCKS`] locks, of which an attempt's key chooses one.
     locks: Vec<Mutex<()>>,
     /// The forgotten attempts (ended, and cleaned up except for their logs and working folders) whose folders are still
@@ -133,6 +136,7 @@ impl AttemptReconciler {
             changed: Notify::new(),
             unpausable: Default::default(),
             attempts: Mutex::default(),
+            turns: Mutex::new(Turns::new(std::thread::available_parallelism().map_or(1, usize::from))),
             locks: (0..LOCKS).map(|_| Mutex::new(())).collect(),
             events: Mutex::default(),
             forgotten: Mutex::default(),
@@ -175,6 +179,20 @@ impl AttemptReconciler {
         lock(&self.attempts).keys().copied().collect()
     }
 
+    /// The attempts to check in this round: all whose guards are starting, and about `running_max` of the others, which
+    /// take turns.
+    pub(super) fn keys_to_check(&self, round: usize, running_max: usize) -> Vec<AttemptKey> {
+        let attempts = lock(&self.attempts);
+        let rounds = attempts.len().div_ceil(running_max).next_power_of_two();
+        let mut keys = Vec::new();
+        for (key, attempt) in attempts.iter().filter(|(_, attempt)| !attempt.is_waiting) {
+            if !attempt.is_start_reported || usize::from(key.job.0[0]) % rounds == round % rounds {
+                keys.push(*key);
+            }
+        }
+        keys
+    }
+
     pub(super) fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) -> io::Result<()> {
         let lease = Lease::new(sent_at, clock::boot_id()?);
         let path = folder::lease_path(&self.config.contacts(), Binding::to((contact, incarnation)));
@@ -188,7 +206,7 @@ impl AttemptReconciler {
 
     pub(super) fn command(&self, command: BackendCommand) {
         match command {
-            BackendCommand::Start(start) => self.start(&start),
+            BackendCommand::Start(start) => self.start(start),
             BackendCommand::Stop { key, notice, reason } => self.stop(key, Stop { reason, notice }),
             BackendCommand::Rebind { key, to, and } => self.rebind(key, Binding { and, ..Binding::to(to) }),
             BackendCommand::Forget { key } => self.forget(key),
@@ -209,128 +227,6 @@ impl AttemptReconciler {
                 }
             }
         }
-    }
-
-    fn start(&self, start: &StartCommand) {
-        let key = start.key;
-        let _held = self.lock_attempt(key);
-        let dir = self.dir(key);
-        if let Some(why) = self.nodes.refusal(&start.shares)
-            && dir.is_absent()
-        {
-            return self.close_unstarted(key, Outcome::Refused(why));
-        }
-        match self.prepare(start, &dir) {
-            Ok(true) => {}
-            Ok(false) => return,
-            Err(reason) => return self.close_unstarted(key, Outcome::NotStarted(reason)),
-        }
-        if grace::is_unlimited(&start.spec) {
-            starling_supervisor::leases::extension::grant([dir.clone()], starling_base::Span::FOREVER);
-        }
-        match self.spawn_guard(&dir, start) {
-            Ok(child) => {
-                // While some attempt is still starting, its guard is about to move a rank into a cgroup anyway.
-                if self.config.cgroups
-                    && lock(&self.attempts).values().all(|attempt| attempt.is_start_reported)
-                {
-                    cgroup::prepare_migration(child.id());
-                }
-                lock(&self.attempts)
-                    .insert(key, TrackedAttempt { child: Some(child), ..TrackedAttempt::default() });
-            }
-            Err(error) => match dir.revoke_token() {
-                Ok(true) => {
-                    let reason = format!("its guard could not be started: {error}");
-                    self.close_unstarted(key, Outcome::NotStarted(reason));
-                }
-                _ => {
-                    tracing::error!(%key, trace = self.dir(key).trace(), %error, "a guard could not be started")
-                }
-            },
-        }
-    }
-
-    /// Makes the attempt's folder, and returns whether a guard must be started. For a known attempt, it repeats the
-    /// last event.
-    fn prepare(&self, start: &StartCommand, dir: &AttemptDir) -> Result<bool, String> {
-        let key = start.key;
-        if !dir.is_absent() {
-            match dir.ended() {
-                Ok(Some(ended)) => self.report_end(key, ended),
-                Ok(None) if lock(&self.attempts).contains_key(&key) => {
-                    if let Ok(Some(started)) = dir.started() {
-                        self.say(BackendEvent::Started { key, at: started.at });
-                    }
-                }
-                Ok(None) => return Ok(true),
-                Err(error) => {
-                    tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome")
-                }
-            }
-            return Ok(false);
-        }
-        let runtime = start.spec.image.as_ref().and_then(|_| self.runtime.program());
-        let devices = self.slots.get().map(GpuSlots::devices);
-        let mut given =
-            self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
-        given.container_options.extend(runtime.iter().flat_map(|_| self.runtime.options()));
-        let remote = lock(&self.remote_ranks).get(&key).cloned();
-        let neighbours = remote.as_ref().map(|remote| &remote.neighbours[..]);
-        let host =
-            AttemptHost { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), neighbours };
-        given.only_rank = remote.as_ref().map(|remote| remote.rank as usize);
-        let named = remote.as_ref().map(|remote| StartCommand { key: remote.key, ..start.clone() });
-        let named = named.as_ref().unwrap_or(start);
-        let mut spec = guard_spec(named, &host, devices.as_deref(), Some(&self.isolation), &given)?;
-        if let Some(remote) = &remote {
-            remote.adapt(&mut spec);
-        }
-        if let Some(slots) = self.slots.get() {
-            slots.assign(start);
-        }
-        if self.enforces_requests {
-            limits::plan(&mut spec, &start.spec.resources);
-        }
-        let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
-        let folders = self.neighbours(key).iter().map(|other| self.dir(*other).path().to_owned()).collect();
-        let confinement = confinement.map(|c| c.with_cache(&given.cache).with_neighbours(folders));
-        let confine = |folder: &std::path::Path| {
-            remote.iter().try_for_each(|remote| remote.write(folder))?;
-            confinement.iter().try_for_each(|c| c.write(folder))
-        };
-        let made = dir.prepare_with(&spec, Binding::to(start.binding), &confine);
-        let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
-        if made && !spec.staging.parts.is_empty() {
-            self.say(BackendEvent::Staging { key, staging: Box::new(spec.staging) });
-        }
-        Ok(made)
-    }
-
-    fn spawn_guard(&self, dir: &AttemptDir, start: &StartCommand) -> io::Result<Child> {
-        let values = if start.secrets.0.is_empty() {
-            Stdio::null()
-        } else {
-            secrets::memory_file(&secrets::encode(&start.secrets))?.into()
-        };
-        let mut command = Command::new(self.isolation.supervisor());
-        command
-            .arg("guard")
-            .arg(dir.path())
-            .env_clear()
-            .envs(
-                start
-                    .spec
-                    .image
-                    .as_ref()
-                    .map_or_else(environment::guard_env, |_| container::client::environment()),
-            )
-            .envs(environment::SMALL_HEAP)
-            .current_dir("/")
-            .stdin(values)
-            .stdout(Stdio::null())
-            .stderr(dir.guard_log()?);
-        self.spawn_among_neighbours(start, command)
     }
 
     /// Ends an attempt that has never run, and records that so that it never will.
@@ -358,6 +254,7 @@ impl AttemptReconciler {
             if let Some(child) = lock(&self.attempts).remove(&key).and_then(|l| l.child) {
                 lock(&self.ended).push(child);
             }
+            lock(&self.turns).end(key);
             return self.close_unstarted(key, guard::stopped_by(stop.reason));
         }
         match dir.write_stop(stop) {
@@ -400,8 +297,8 @@ impl AttemptReconciler {
         let _held = self.lock_attempt(key);
         let dir = self.dir(key);
         let announced = match lock(&self.attempts).get(&key) {
-            Some(attempt) => attempt.is_start_reported,
-            None => return,
+            Some(attempt) if !attempt.is_waiting => attempt.is_start_reported,
+            _ => return,
         };
         if !announced {
             self.report_staging(key, &dir);
@@ -410,6 +307,7 @@ impl AttemptReconciler {
             if let Some(attempt) = lock(&self.attempts).get_mut(&key) {
                 attempt.is_start_reported = true;
             }
+            lock(&self.turns).end(key);
             if let Some(text) = dir.note() {
                 self.say(BackendEvent::Note { key, text });
             }
@@ -437,6 +335,7 @@ impl AttemptReconciler {
                 if let Some(child) = lock(&self.attempts).remove(&key).and_then(|l| l.child) {
                     lock(&self.ended).push(child);
                 }
+                lock(&self.turns).end(key);
                 self.report_end(key, ended);
             }
             Ok(None) => {}
@@ -444,7 +343,7 @@ impl AttemptReconciler {
         }
     }
 
-    /// Reports the progress of staging, if that has changed. Attempts are checked once a second.
+    /// Reports the progress of staging, if that has changed. Starting attempts are checked once a second.
     fn report_staging(&self, key: AttemptKey, dir: &AttemptDir) {
         // An unreadable file counts as no change.
         let Ok(Some(staging)) = dir.staging() else { return };

@@ -15,8 +15,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::reconciler::AttemptReconciler;
 
-/// All attempts are checked this often, in case a notification is lost or a guard (supervisor process) is killed.
+/// Attempts are checked this often, in case a notification is lost or a guard (supervisor process) is killed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// About the most running attempts that one such round checks, so that the rounds of a full machine stay short.
+const CHECKS_MAX: usize = 256;
 /// Input that runs this long without a line break did not come from a guard.
 const LINE_BYTES_MAX: usize = 4_096;
 
@@ -36,6 +38,7 @@ pub async fn watch(
     let mut ticks = tokio::time::interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lines = Vec::new();
+    let mut round = 0;
     loop {
         while let Some(event) = reconciler.next_event() {
             tokio::select! {
@@ -44,22 +47,24 @@ pub async fn watch(
                 sent = events.send(event) => if sent.is_err() { return },
             }
         }
-        let mut all = false;
+        let mut is_round = false;
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             () = reconciler.changed.notified() => continue,
+            _ = ticks.tick() => is_round = true,
             ready = news.readable() => if ready.is_ok() { read(&news, &mut lines) },
-            _ = ticks.tick() => all = true,
         }
+        round += usize::from(is_round);
         let named: Vec<_> = complete_lines(&mut lines).iter().filter_map(|l| parse_key(l)).collect();
         let reconciler = reconciler.clone();
         let looked = task::spawn_blocking(move || {
-            let keys = if all { reconciler.tracked_keys() } else { named };
+            let keys = if is_round { reconciler.keys_to_check(round, CHECKS_MAX) } else { named };
             for key in keys {
                 reconciler.check(key);
             }
             reconciler.reap();
+            reconciler.start_waiting();
         });
         if let Err(error) = looked.await {
             tracing::error!(%error, "looking at attempts failed");
