@@ -11,7 +11,7 @@ use starling_supervisor::attempts::folder::{Binding, Stop};
 use starling_supervisor::guard::remote::Answer;
 use starling_supervisor::guard::stops::notice::NoticeAllowance;
 use starling_supervisor::leases::unpausable::Unpausable;
-use tokio::sync::{Notify, broadcast, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 /// How long to believe the core (the peer's scheduling logic) when it says that an unreachable attempt could be
@@ -174,14 +174,13 @@ impl<A> Outbox<A> {
     /// Passes on all that is queued, and waits for more. False once the loop must end.
     pub async fn pass_on(
         &self,
-        wake: &broadcast::Sender<AttemptKey>,
+        wake: &crate::wakes::Wakes,
         mut carry_out: impl FnMut(A),
         events: &mpsc::Sender<BackendEvent>,
         stop: &CancellationToken,
     ) -> bool {
         for key in self.take_wakes() {
-            // Sending fails only if no guard is connected.
-            let _ = wake.send(key);
+            wake.wake(key);
         }
         for act in self.take_acts() {
             carry_out(act);

@@ -23,6 +23,7 @@ pub mod machine_counters;
 pub mod provisions;
 pub mod pull;
 pub mod remote;
+pub mod wakes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use starling_base::address::Address;
 use starling_os::clock;
 use starling_os::task::{self, SpawnBoxed};
@@ -24,13 +25,18 @@ use starling_supervisor::guard::remote::{
 use starling_supervisor::secrets::{SecretSource, exchange};
 use starling_supervisor::streams::replica::tunnel::Tunnels;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, broadcast};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Guards that may be connected at once; any more must ask through files in their folders.
-const CONNECTIONS_MAX: usize = 16_384;
+use crate::wakes::{Sleeper, Wakes};
+
+/// The most connections at once. Further guards must ask through files in their folders, if they share those.
+const CONNECTIONS_MAX: u64 = 32_768;
+/// After the peer's restart, all guards connect within seconds.
+const BACKLOG: u32 = 4_096;
+const READ_BYTES: usize = 2_048;
 /// A connection that is silent for this long is closed. No guard is silent that long, so only callers without a secret
 /// are cut off.
 const SILENCE: std::time::Duration = std::time::Duration::from_secs(120);
@@ -88,11 +94,37 @@ pub async fn listen(wanted: SocketAddr, file: &Path) -> io::Result<TcpListener> 
     let before: Option<LineFile> = read_json(file).ok();
     if wanted.port() == 0
         && let Some(before) = before
-        && let Ok(listener) = TcpListener::bind((wanted.ip(), before.port)).await
+        && let Ok(listener) = bind(SocketAddr::new(wanted.ip(), before.port))
     {
         return Ok(listener);
     }
-    TcpListener::bind(wanted).await
+    bind(wanted)
+}
+
+/// Listens with room for many callers that are not accepted yet.
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Raises the soft limit on open files as far as the connections need. Child processes inherit it, so this is not for a
+/// peer whose jobs would.
+pub fn raise_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = (2 * CONNECTIONS_MAX).min(limit.maximum.unwrap_or(u64::MAX));
+    if limit.current.is_some_and(|current| current < raised)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(raised), ..limit })
+    {
+        tracing::warn!("cannot raise the limit on open files: {error}");
+    }
+}
+
+/// How many connections this process takes at once. They leave it files for its other work.
+pub fn connections_max() -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (files / 8 * 7).min(CONNECTIONS_MAX) as usize
 }
 
 /// Writes down where guards find the peer.
@@ -116,11 +148,11 @@ pub fn line_file(local: SocketAddr, host: &str) -> io::Result<LineFile> {
 pub async fn serve(
     listener: TcpListener,
     reconciler: Arc<impl GuardListener>,
-    wake: broadcast::Sender<AttemptKey>,
+    wakes: Wakes,
     stop: CancellationToken,
 ) {
     let tasks = TaskTracker::new();
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let room = Arc::new(Semaphore::new(connections_max()));
     loop {
         let accepted = tokio::select! { biased;
             () = stop.cancelled() => break,
@@ -130,13 +162,13 @@ pub async fn serve(
             Ok((stream, _)) => {
                 let Ok(permit) = room.clone().try_acquire_owned() else { continue };
                 let reconciler = reconciler.clone();
-                let wake = wake.subscribe();
+                let wakes = wakes.clone();
                 let stop = stop.clone();
                 tasks.spawn_boxed(async move {
                     let _permit = permit;
                     tokio::select! { biased;
                         () = stop.cancelled() => {}
-                        _ = converse(stream, reconciler, wake) => {}
+                        _ = converse(stream, reconciler, wakes) => {}
                     }
                 });
             }
@@ -150,11 +182,7 @@ pub async fn serve(
     tasks.wait().await;
 }
 
-async fn converse(
-    stream: TcpStream,
-    reconciler: Arc<impl GuardListener>,
-    mut wake: broadcast::Receiver<AttemptKey>,
-) -> io::Result<()> {
+async fn converse(stream: TcpStream, reconciler: Arc<impl GuardListener>, wakes: Wakes) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut first = [0];
     tokio::time::timeout(SILENCE, stream.peek(&mut first)).await??;
@@ -163,80 +191,98 @@ async fn converse(
         return Ok(());
     }
     let (reader, mut writer) = stream.into_split();
-    let mut reader = BufReader::new(reader);
-    let mut about: Option<AttemptKey> = None;
+    // Thousands of these stay open, and most lines are short.
+    let mut reader = BufReader::with_capacity(READ_BYTES, reader);
+    let mut sleeper = None;
     let mut line = Vec::new();
     loop {
-        tokio::select! {
-                            key = wake.recv() => {
-                                // After missed wake-ups the guard is woken in any case. A needless wake-up costs one
-                                // question, and without one the guard still asks at its own interval.
-                                let all = matches!(key, Err(broadcast::error::RecvError::Lagged(_)));
-                                if all || key.is_ok_and(|key| about == Some(key)) {
-                                    writer.write_all(b"{}\n").await?;
-                                }
-                            }
-                            read = tokio::time::timeout(SILENCE, next(&mut reader, &mut line)) => {
-                                if !read.map_err(|_| io::ErrorKind::TimedOut)?? {
-                                    return Ok(());
-                                }
-                                let Some(question) = claimed(&line) else { return Ok(()) };
-                                let text = std::mem::take(&mut line);
-                                let hears = reconciler.clone();
-                let offers = reconciler.offers();
-                                let source = offers.secrets.get().cloned();
-                let groups = offers.addresses.get().cloned();
-                                let heard = task::spawn_blocking(move || {
-                                    let secret = hears.secret_of_part(question.key, &question.part)?;
-                                    let FullQuestion { question, takes_visits, for_visit, pause_obstacle, account } = open(&secret, From::Guard, &text)?;
-                                    // This is reported at every question, because the scheduling logic of a restarted
-                                    // peer may not know the attempt yet.
-                                    if let Some(why) = pause_obstacle && question.what == What::Ask {
-                                        hears.cannot_pause(question.key, &why);
-                                    }
-                                    let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);
-                                    if let Some(account) = account {
-                                        hears.keep_account(question.key, rank, &account);
-                                    }
-                                    let is_visited = hears.offers().tunnels.is_visited(question.key, rank, takes_visits);
-                                    let key = question.key;
-                let what = question.what.clone();
-                                    let answer = match what {
-                                        // A request for a tunnel says nothing about whether the guard is alive, so it
-                                        // does not extend the lease.
-                                        What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
-                                        _ => hears.heard(question),
-                                    };
-                                    let full = FullAnswer {
-                                        extended_grace: hears.extension(key),
-                                        time_limit: hears.time_limit(key),
-                                        is_visited,
-                                        has_leader_succeeded: hears.has_leader_succeeded(key),
-                                        has_pods_on_one_node: what == What::Begin && answer.may == Some(true) && hears.has_pods_on_one_node(key),
-                                        answer,
-                                    };
-                                    Some((key, secret, what, full, for_visit.then_some(rank)))
-                                });
-                                let Some((key, secret, what, mut full, rank)) = heard.await.map_err(io::Error::other)? else {
-                                    return Ok(());
-                                };
-                                let answer = &mut full.answer;
-                                let tunnels = (what == What::Tunnel).then_some(&offers.tunnels);
-                                answer.certificate = tunnels.map(Tunnels::certificate).transpose()?;
-                                if answer.stop.is_none() { match (what, groups) {
-        (What::Secrets(public), _) => answer.secrets = Some(exchange::answer(source, key, &public).await),
-        (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
-        _ => {} } }
-                                let Some(answer) = seal(&secret, From::Peer, &full) else { return Ok(()) };
-                                about = Some(key);
-                                writer.write_all(&answer).await?;
-                                if let Some(tunnels) = tunnels {
-                                    let socket = reader.into_inner().reunite(writer).map_err(io::Error::other)?;
-                                    return tunnels.accept(key, rank, &secret, socket).await;
-                                }
-                            }
-                        }
+        let has_line = tokio::select! {
+            () = Sleeper::woken(&mut sleeper) => {
+                writer.write_all(b"{}\n").await?;
+                continue;
+            }
+            read = tokio::time::timeout(SILENCE, next(&mut reader, &mut line)) => read??,
+        };
+        if !has_line {
+            return Ok(());
+        }
+        let Some(Question { key, part, .. }) = claimed(&line) else { return Ok(()) };
+        // This comes before the answer is made, so that no later change goes unnoticed.
+        if sleeper.as_ref().is_none_or(|sleeper: &Sleeper| sleeper.key != key) {
+            sleeper = Some(wakes.listen(key));
+        }
+        let text = std::mem::take(&mut line);
+        let hears = reconciler.clone();
+        let heard = task::spawn_blocking(move || hear(&*hears, key, &part, &text));
+        let Some(Heard { secret, what, mut full, visited_rank }) = heard.await.map_err(io::Error::other)?
+        else {
+            return Ok(());
+        };
+        let offers = reconciler.offers();
+        let answer = &mut full.answer;
+        let tunnels = (what == What::Tunnel).then_some(&offers.tunnels);
+        answer.certificate = tunnels.map(Tunnels::certificate).transpose()?;
+        if answer.stop.is_none() {
+            match (what, offers.addresses.get()) {
+                (What::Secrets(public), _) => {
+                    answer.secrets = Some(exchange::answer(offers.secrets.get().cloned(), key, &public).await)
+                }
+                (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
+                _ => {}
+            }
+        }
+        let Some(answer) = seal(&secret, From::Peer, &full) else { return Ok(()) };
+        writer.write_all(&answer).await?;
+        if let Some(tunnels) = tunnels {
+            let socket = reader.into_inner().reunite(writer).map_err(io::Error::other)?;
+            return tunnels.accept(key, visited_rank, &secret, socket).await;
+        }
     }
+}
+
+/// A guard's authentic question, with the backend's part of the answer.
+struct Heard {
+    secret: Vec<u8>,
+    what: What,
+    full: FullAnswer,
+    /// The rank into which a requested tunnel leads, unless it leads to a service's replica.
+    visited_rank: Option<u32>,
+}
+
+/// Passes a line that claims to be from this guard on to the backend. None if the claim is false. Blocks.
+fn hear(backend: &dyn GuardListener, key: AttemptKey, part: &str, line: &[u8]) -> Option<Heard> {
+    let secret = backend.secret_of_part(key, part)?;
+    let FullQuestion { question, takes_visits, for_visit, pause_obstacle, account } =
+        open(&secret, From::Guard, line)?;
+    // This is reported at every question, because the scheduling logic of a restarted peer may not know the attempt
+    // yet.
+    if let Some(why) = pause_obstacle
+        && question.what == What::Ask
+    {
+        backend.cannot_pause(question.key, &why);
+    }
+    let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);
+    if let Some(account) = account {
+        backend.keep_account(question.key, rank, &account);
+    }
+    let is_visited = backend.offers().tunnels.is_visited(question.key, rank, takes_visits);
+    let key = question.key;
+    let what = question.what.clone();
+    let answer = match what {
+        // A request for a tunnel says nothing about whether the guard is alive, so it does not extend the lease.
+        What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
+        _ => backend.heard(question),
+    };
+    let has_begun = what == What::Begin && answer.may == Some(true);
+    let full = FullAnswer {
+        extended_grace: backend.extension(key),
+        time_limit: backend.time_limit(key),
+        is_visited,
+        has_leader_succeeded: backend.has_leader_succeeded(key),
+        has_pods_on_one_node: has_begun && backend.has_pods_on_one_node(key),
+        answer,
+    };
+    Some(Heard { secret, what, full, visited_rank: for_visit.then_some(rank) })
 }
 
 /// Reads one line of text, and returns false at the end of the stream. What was read before a wake-up stays in `line`.

@@ -52,7 +52,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempts::folder::{optional, read_json, write_json};
 use starling_supervisor::files::workspace::Workspace;
 use starling_supervisor::streams::inside;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -216,7 +216,8 @@ impl Backend for KubernetesBackend {
         self.reconciler.set_line(known);
         let reconciler = self.reconciler.clone();
         task::spawn_blocking(move || reconciler.adopt().map(|()| reconciler.hold_files())).await??;
-        let (wake, _) = broadcast::channel(1_024);
+        let wake = starling_backend::wakes::Wakes::default();
+        line::raise_file_limit();
         let serve = line::serve(listener, self.reconciler.clone(), wake.clone(), self.stop.clone());
         self.tasks.spawn_boxed(essential("guard connections", serve));
         let watch = attempts::run::BackgroundLoops::new(

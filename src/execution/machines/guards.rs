@@ -254,8 +254,7 @@ impl RemoteAttempts for AttemptReconciler {
         {
             return Some(Limits::NONE);
         }
-        let own = state.attempts.iter().filter(|(_, attempt)| attempt.ranks_on(&id).next().is_some());
-        let keys: Vec<AttemptKey> = own.map(|(key, _)| *key).collect();
+        let keys: Vec<AttemptKey> = state.attempts_on(&id).map(|(key, _)| key).collect();
         drop(state);
         keys.into_iter().find_map(|key| self.remote().allows(key, tree, false))
     }

@@ -22,6 +22,7 @@ mod prefetch;
 pub(crate) mod protocol;
 mod provider;
 mod racks;
+mod rank_limit;
 mod reconciler;
 pub(crate) mod registry_login;
 mod rent;
@@ -50,6 +51,7 @@ use starling_backend::common_spec::LogLimits;
 use starling_backend::job_files::{SentOutputs, Trees};
 use starling_backend::pull::PullProgress;
 use starling_backend::remote::{IsOver, RemoteAttempts, samples};
+use starling_backend::wakes::Wakes;
 use starling_backend::{AgentDisks, Backend, Discovery, MachinePools, hold, line};
 use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span, lock};
 use starling_data::Hold;
@@ -78,7 +80,7 @@ use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::streams::connections::Connector;
 use starling_supervisor::streams::inside;
 use starling_supervisor::streams::replica::Stream;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use self::fleet::MACHINES_MAX;
@@ -182,15 +184,10 @@ impl Drop for MachinesBackend {
 }
 
 /// Passes the reconciler's events on to the core, and its wake-ups to guards.
-async fn pass_on(
-    reconciler: Arc<AttemptReconciler>,
-    events: mpsc::Sender<BackendEvent>,
-    wake: broadcast::Sender<AttemptKey>,
-) {
+async fn pass_on(reconciler: Arc<AttemptReconciler>, events: mpsc::Sender<BackendEvent>, wakes: Wakes) {
     loop {
-        // A guard that is not connected asks by itself.
         for key in reconciler.out.take_wakes() {
-            let _ = wake.send(key);
+            wakes.wake(key);
         }
         match reconciler.out.next_event() {
             Some(event) => drop(events.send(event).await),
@@ -262,13 +259,13 @@ impl Backend for MachinesBackend {
         line::announce(*self.listening.get_or_init(|| local), "localhost", &file)?;
         self.blocking(AttemptReconciler::adopt).await.context("the adoption of attempts failed")??;
         stand_in::start(&reconciler.config.self_exe, &reconciler.config.folder, local)?;
-        let (wake, _) = broadcast::channel(1_024);
+        let wakes = Wakes::default();
         self.tasks.spawn_boxed(essential(
             "guard connections",
-            line::serve(listener, reconciler.clone(), wake.clone(), stop.clone()),
+            line::serve(listener, reconciler.clone(), wakes.clone(), stop.clone()),
         ));
         let all = futures::future::join3(
-            pass_on(reconciler.clone(), events, wake),
+            pass_on(reconciler.clone(), events, wakes),
             look_regularly(reconciler.clone(), present),
             provider::run(reconciler.clone(), local),
         );

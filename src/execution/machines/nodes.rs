@@ -26,6 +26,7 @@ use super::attempt::{RankPlace, TrackedAttempt};
 use super::fleet::{Fleet, Machine, MachineId};
 use super::pools::Pool;
 use super::protocol::{Fetch, Hello, PING_EVERY, Report, VERSION};
+use super::rank_limit::RankLimit;
 use super::rentals::{RentalProgress, RentalStage};
 
 /// A machine is down when its agent has not been heard for this long. That leaves time for a restart.
@@ -60,6 +61,7 @@ pub struct Nodes {
     pub restrictions: Restrictions,
     pub power_cap: Option<super::power::PowerCap>,
     pub has_users: bool,
+    pub ranks: RankLimit,
     /// What machines prefetch for queued jobs, by ticket (request id).
     pub prefetches: BTreeMap<u64, (Fetch, BTreeSet<MachineId>)>,
     pub disks: super::disks::Disks,
@@ -73,6 +75,7 @@ pub struct Nodes {
     told: (Vec<NodeCapacity>, Vec<BackendEvent>),
     told_racks: Racks,
     told_rentals: Vec<String>,
+    told_at: Instant,
 }
 
 impl Nodes {
@@ -86,6 +89,7 @@ impl Nodes {
             restrictions: Restrictions::default(),
             power_cap: None,
             has_users: false,
+            ranks: RankLimit::new(starling_backend::line::connections_max()),
             prefetches: BTreeMap::new(),
             disks: Default::default(),
             container_runtime: watch::Sender::new(common_runtime(&fleet, &pools)),
@@ -95,6 +99,7 @@ impl Nodes {
             told: (fleet.nodes(), Vec::new()),
             told_racks: super::racks::of(&fleet),
             told_rentals: Vec::new(),
+            told_at: Instant(0),
             fleet,
         })
     }
@@ -321,8 +326,18 @@ impl Nodes {
         self.fleet.nodes().into_iter().chain(pools).collect()
     }
 
+    /// Publishes one machine's change. That describes all machines anew, so a large cluster does it at most once a
+    /// second for 1,000 machines, and leaves the rest to the next round of reconciliation.
+    pub fn publish_soon(&mut self, out: &Outbox<()>) {
+        let pause = Span::millis(self.fleet.machines.len() as u64 / 50 * 50);
+        if clock::now().since(self.told_at) >= pause {
+            self.publish(out);
+        }
+    }
+
     /// Tells the core and the cluster's report what has changed.
     pub fn publish(&mut self, out: &Outbox<()>) {
+        self.told_at = clock::now();
         self.note_arrivals();
         self.publish_disks();
         let runtime = common_runtime(&self.fleet, &self.pools);
@@ -364,10 +379,9 @@ impl Nodes {
         } else {
             "none of its machines takes jobs; see `starling node list`".to_owned()
         };
-        let state = ClusterState {
-            closed: (closed.len() == positions && self.pools.is_empty()).then_some(why),
-            ..ClusterState::default()
-        };
+        let has_none = closed.len() == positions && self.pools.is_empty();
+        let why = if has_none { Some(why) } else { self.ranks.admit(1).err() };
+        let state = ClusterState { closed: why, ..ClusterState::default() };
         let events = vec![
             BackendEvent::NodesRestricted { cordoned: closed.into_iter().collect(), degraded },
             BackendEvent::GpusWithheld(withheld),

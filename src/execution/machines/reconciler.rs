@@ -20,7 +20,7 @@ use std::{fs, io};
 
 use starling_backend::hold::{Outbox, Renewals};
 use starling_backend::job_files::Trees;
-use starling_backend::line::Offers;
+use starling_backend::line::{self, Offers};
 use starling_backend::remote;
 use starling_backend::remote::{FileServer, RemoteAttempts};
 use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
@@ -39,6 +39,7 @@ use starling_supervisor::guard::stopped_by;
 
 use super::MachinesConfig;
 use super::attempt::{RankEnd, RankPlace, StoredAttempt, TrackedAttempt};
+use super::fleet::MachineId;
 use super::nodes::Nodes;
 use super::protocol::{Work, random_secret};
 use super::provider::Provider;
@@ -57,6 +58,8 @@ const PAUSE_MIN: Span = Span::secs(10);
 pub struct ReconcilerState {
     pub nodes: Nodes,
     pub attempts: BTreeMap<AttemptKey, TrackedAttempt>,
+    /// The keys of `attempts` by machine, so that an agent's messages cost nothing for the other machines' attempts.
+    by_machine: BTreeMap<MachineId, BTreeSet<AttemptKey>>,
     /// The forgotten attempts (ended, and cleaned up except for their logs) whose folders are still kept, oldest first.
     forgotten: VecDeque<AttemptKey>,
     /// The time of the last check for a pause of the peer.
@@ -64,6 +67,35 @@ pub struct ReconcilerState {
 }
 
 impl ReconcilerState {
+    fn track(&mut self, key: AttemptKey, attempt: TrackedAttempt) {
+        for place in &attempt.stored.places {
+            self.by_machine.entry(place.machine.clone()).or_default().insert(key);
+        }
+        self.nodes.ranks.tracked += attempt.stored.places.len();
+        self.attempts.insert(key, attempt);
+    }
+
+    fn untrack(&mut self, key: AttemptKey) {
+        let Some(attempt) = self.attempts.remove(&key) else { return };
+        for place in &attempt.stored.places {
+            if self
+                .by_machine
+                .get_mut(&place.machine)
+                .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
+            {
+                self.by_machine.remove(&place.machine);
+            }
+        }
+        self.nodes.ranks.tracked -= attempt.stored.places.len();
+        self.nodes.notify(&attempt.stored.places);
+    }
+
+    /// The attempts that have a rank on this machine.
+    pub fn attempts_on(&self, id: &MachineId) -> impl Iterator<Item = (AttemptKey, &TrackedAttempt)> {
+        let keys = self.by_machine.get(id).into_iter().flatten();
+        keys.filter_map(|key| Some((*key, self.attempts.get(key)?)))
+    }
+
     /// A peer that was suspended has heard nobody. As after a restart, it gives agents time to say how their ranks
     /// ended.
     pub fn allow_for_pause(&mut self) {
@@ -111,12 +143,14 @@ pub fn log_failure(key: AttemptKey, what: &str, result: io::Result<()>) -> bool 
 impl AttemptReconciler {
     pub fn new(config: MachinesConfig) -> io::Result<Self> {
         private::make(&config.folder.join(ATTEMPTS))?;
+        line::raise_file_limit();
         let nodes = Nodes::open(config.folder.join(FLEET), config.pools.clone())?;
         Ok(Self {
             files: FileServer::open(&config.folder.join("transfer-key.json"), "rank")?,
             state: Mutex::new(ReconcilerState {
                 nodes,
                 attempts: BTreeMap::new(),
+                by_machine: BTreeMap::new(),
                 forgotten: VecDeque::new(),
                 looked_at: clock::now(),
             }),
@@ -170,7 +204,7 @@ impl AttemptReconciler {
                 if ended.is_none() {
                     running.push(key);
                 }
-                state.attempts.insert(key, attempt);
+                state.track(key, attempt);
             } else if ended.is_none() {
                 // No agent has heard of this attempt.
                 fs::remove_dir_all(dir.path())?;
@@ -197,7 +231,7 @@ impl AttemptReconciler {
 
     pub fn command(&self, command: BackendCommand) {
         match command {
-            BackendCommand::Start(start) => self.unless_ended(start.key, |state| self.start(state, &start)),
+            BackendCommand::Start(start) => self.start(&start),
             BackendCommand::Stop { key, notice, reason } => {
                 self.unless_ended(key, |state| self.stop(state, key, Stop { reason, notice }));
             }
@@ -225,22 +259,26 @@ impl AttemptReconciler {
         }
     }
 
-    fn start(&self, state: &mut ReconcilerState, start: &StartCommand) {
+    fn start(&self, start: &StartCommand) {
         let key = start.key;
         let dir = self.dir(start.key);
-        if state.attempts.contains_key(&key) {
-            if let Ok(Some(started)) = dir.started() {
+        let mut stored = None;
+        self.unless_ended(key, |state| {
+            if !state.attempts.contains_key(&key) {
+                match self.describe(state, start) {
+                    Ok(described) => stored = Some(described),
+                    Err(why) => self.close_unstarted(state, key, Outcome::Refused(why)),
+                }
+            } else if let Ok(Some(started)) = dir.started() {
                 self.out.say(BackendEvent::Started { key, at: started.at });
             }
-            return;
-        }
-        let stored = match self.describe(state, start) {
-            Ok(stored) => stored,
-            Err(why) => return self.close_unstarted(state, key, Outcome::Refused(why)),
-        };
+        });
+        let Some(stored) = stored else { return };
+        // Guards get their answers meanwhile. Commands come one at a time, so nothing else concerns this attempt yet.
         let made = private::make(&dir.logs())
             .and_then(|()| self.save(key, &stored))
             .and_then(|()| sync(&self.attempts()));
+        let state = &mut *lock(&self.state);
         if let Err(error) = made {
             return self.close_unstarted(
                 state,
@@ -253,7 +291,7 @@ impl AttemptReconciler {
         for place in &stored.places {
             state.nodes.note_use(&place.node, clock::now());
         }
-        state.attempts.insert(key, TrackedAttempt::new(stored, clock::now()));
+        state.track(key, TrackedAttempt::new(stored, clock::now()));
     }
 
     /// Places the ranks and chooses the gang's address and port. The error says why the attempt is refused.
@@ -266,6 +304,7 @@ impl AttemptReconciler {
         {
             return Err("this cluster takes only jobs that opt in".into());
         }
+        state.nodes.ranks.admit(start.shares.len())?;
         let places: Vec<RankPlace> =
             start.shares.iter().map(|share| state.nodes.place(share)).collect::<Result<_, _>>()?;
         super::racks::check(&state.nodes.fleet, &places, &start.spec)?;
@@ -273,11 +312,13 @@ impl AttemptReconciler {
             super::addresses::of_first(&state.nodes.fleet, &places, &start.spec, self.config.listen.ip())
                 .ok_or("it was given no node")?;
         let is_free = |port: &u16| {
-            let mut others =
+            let others =
                 state.attempts.values().map(|other| (&other.stored.work.master, &other.stored.places));
-            others.all(|((address, taken), at)| {
-                taken != port || *address != first && at[0].machine != places[0].machine
-            })
+            // Only the ranks of a gang meet at that port.
+            places.len() == 1
+                || others.filter(|(_, at)| at.len() > 1).all(|((address, taken), at)| {
+                    taken != port || *address != first && at[0].machine != places[0].machine
+                })
         };
         let port = (rand::random_range(MASTER_PORTS)..MASTER_PORTS.end).chain(MASTER_PORTS).find(is_free);
         // Each agent chooses its own folders, and waits for the peer for as long as it takes.
@@ -327,9 +368,7 @@ impl AttemptReconciler {
             return Ok(());
         }
         self.files.forget(key);
-        if let Some(attempt) = state.attempts.remove(&key) {
-            state.nodes.notify(&attempt.stored.places);
-        }
+        state.untrack(key);
         if dir.is_absent() || dir.forgotten().is_some() {
             return Ok(());
         }

@@ -56,7 +56,7 @@ pub async fn serve(
     let leave = |this: &Session, state: &mut ReconcilerState| {
         if this.is_current(state) {
             state.nodes.links.remove(&this.id);
-            state.nodes.publish(&this.reconciler.out);
+            state.nodes.publish_soon(&this.reconciler.out);
         }
     };
     session.locked(leave).await.and(ended)
@@ -174,11 +174,8 @@ impl Session {
 
     /// The orders for the ranks that are not `known` to the agent, and all that the peer wants of it. None once the
     /// machine has been removed.
-    fn wanted(
-        &self,
-        ReconcilerState { nodes, attempts, .. }: &ReconcilerState,
-        known: &BTreeSet<RankId>,
-    ) -> Option<(Vec<Order>, Wanted)> {
+    fn wanted(&self, state: &ReconcilerState, known: &BTreeSet<RankId>) -> Option<(Vec<Order>, Wanted)> {
+        let nodes = &state.nodes;
         let prefetches = nodes.prefetches.iter().filter(|(_, (_, machines))| machines.contains(&self.id));
         let mut wanted = Wanted {
             prefetches: prefetches.map(|(ticket, (what, _))| (*ticket, what.clone())).compact_collect(),
@@ -191,9 +188,9 @@ impl Session {
             ..Wanted::default()
         };
         let mut orders = Vec::new();
-        for (key, attempt) in attempts {
+        for (key, attempt) in state.attempts_on(&self.id) {
             for rank in attempt.ranks_on(&self.id) {
-                let id = (*key, rank);
+                let id = (key, rank);
                 wanted.ranks.push((id, attempt.phase(rank)));
                 wanted.datasets.extend(attempt.datasets.values().cloned());
                 if !known.contains(&id) {
@@ -217,7 +214,7 @@ impl Session {
                 let link = state.nodes.links.get_mut(&self.id)?;
                 if link.disk_hangs != hangs {
                     link.disk_hangs = hangs;
-                    state.nodes.publish(&self.reconciler.out);
+                    state.nodes.publish_soon(&self.reconciler.out);
                 }
                 Some(ToAgent::Ping)
             }
@@ -290,7 +287,7 @@ impl Session {
         {
             link.report = report;
             link.problem = problem;
-            nodes.publish(&self.reconciler.out);
+            nodes.publish_soon(&self.reconciler.out);
         }
     }
 

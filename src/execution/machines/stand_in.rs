@@ -117,7 +117,8 @@ impl StandIn<'_> {
             let Some(listener) = &listener else {
                 // The peer's own socket may outlast its lock by a moment.
                 sleep(LOOK_EVERY).await;
-                listener = TcpListener::bind(address).await.ok();
+                listener =
+                    address.parse().ok().and_then(|address| starling_backend::line::bind(address).ok());
                 continue;
             };
             tokio::select! {

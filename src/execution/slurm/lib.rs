@@ -53,7 +53,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempts::folder::{optional, read_json};
 use starling_supervisor::files::workspace::Workspace;
 use starling_supervisor::streams::inside;
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -208,7 +208,7 @@ impl Backend for SlurmBackend {
         self.open_to_users(&config.line_file(), 0o644)?;
         let reconciler = self.reconciler.clone();
         task::spawn_blocking(move || reconciler.adopt()).await??;
-        let (wake, _) = broadcast::channel(1_024);
+        let wake = starling_backend::wakes::Wakes::default();
         let serve = line::serve(listener, self.reconciler.clone(), wake.clone(), self.stop.clone());
         self.tasks.spawn_boxed(essential("guard connections", serve));
         let watch = BackgroundLoops::new(

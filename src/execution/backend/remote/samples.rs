@@ -1,15 +1,34 @@
 //! Stores the resource samples that supervisors without a shared disk send to the peer.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Mutex;
+use std::{fs, io};
 
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_model::monitoring::samples::Samples;
-use starling_supervisor::attempts::folder::{AttemptDir, write_json_unsynced};
+use starling_os::private;
+use starling_supervisor::attempts::folder::AttemptDir;
 use starling_supervisor::attempts::sampling;
 
 /// The folder in an attempt's own that has one file for each rank.
 const FOLDER: &str = "samples";
+
+/// Keeps readers from a file that is being overwritten. Only this process uses these files.
+static FILES: Mutex<()> = Mutex::new(());
+
+/// Overwrites a file of JSON in place. Replacing it would cost a new inode and a write to the disk for every sample.
+fn overwrite(path: &Path, samples: &Samples) -> io::Result<()> {
+    let mut text = serde_json::to_vec(samples)?;
+    let _held = lock(&FILES);
+    let file = private::options().create(true).truncate(false).write(true).open(path)?;
+    let length = file.metadata()?.len();
+    // The file grows by spaces first, so that a full disk leaves the earlier samples whole.
+    file.write_all_at(&vec![b' '; text.len().saturating_sub(length as usize)], length)?;
+    text.resize(text.len().max(length as usize), b' ');
+    file.write_all_at(&text, 0)
+}
 
 /// Stores what a rank on this node has sent, unless it breaks a limit. Blocks.
 pub fn store(attempt: &AttemptDir, rank: u32, node: Option<String>, text: &str) {
@@ -20,7 +39,7 @@ pub fn store(attempt: &AttemptDir, rank: u32, node: Option<String>, text: &str) 
     let folder = attempt.file(FOLDER);
     // The folder exists from the second call on.
     let _ = fs::create_dir(&folder);
-    if let Err(error) = write_json_unsynced(&folder.join(format!("{rank:04}.json")), &samples) {
+    if let Err(error) = overwrite(&folder.join(format!("{rank:04}.json")), &samples) {
         tracing::debug!(%error, "an attempt's samples could not be stored in {}", folder.display());
     }
 }
@@ -29,5 +48,22 @@ pub fn store(attempt: &AttemptDir, rank: u32, node: Option<String>, text: &str) 
 pub fn read(attempt: &AttemptDir) -> Option<Samples> {
     let files = fs::read_dir(attempt.file(FOLDER)).ok()?.flatten().map(|entry| entry.path());
     let finished = files.filter(|file| file.extension().is_some_and(|ending| ending == "json"));
-    sampling::read(finished.compact_collect::<BTreeSet<_>>())
+    let finished = finished.compact_collect::<BTreeSet<_>>();
+    let _held = lock(&FILES);
+    sampling::read(finished)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn longer_and_shorter_samples_replace_the_earlier_ones() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let attempt = AttemptDir::new(folder.path().into());
+        for joules in [1.0, 123_456_789.5, 2.0] {
+            store(&attempt, 0, None, &format!(r#"{{"energy_joules":{joules}}}"#));
+            assert_eq!(read(&attempt).and_then(|samples| samples.energy_joules), Some(joules));
+        }
+    }
 }

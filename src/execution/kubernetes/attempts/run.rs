@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use starling_backend::wakes::Wakes;
 use starling_base::{CompactCollect, Instant, Span};
 use starling_os::clock;
 use starling_os::supervisor::essential;
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
-use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -43,7 +44,7 @@ pub(crate) struct BackgroundLoops {
     pub(crate) api: Arc<Api>,
     tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    wake: broadcast::Sender<AttemptKey>,
+    wake: Wakes,
     pub(crate) devices: Arc<Devices>,
     pub(crate) nodes: Arc<Mirror<Node>>,
     pub(crate) pods: Arc<Mirror<PodRow>>,
@@ -60,7 +61,7 @@ impl BackgroundLoops {
         api: Arc<Api>,
         tasks: TaskTracker,
         stop: CancellationToken,
-        wake: broadcast::Sender<AttemptKey>,
+        wake: Wakes,
     ) -> Self {
         Self {
             reconciler,

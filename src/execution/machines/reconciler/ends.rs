@@ -153,16 +153,15 @@ impl AttemptReconciler {
     }
 
     /// Moves the jobs of the machines that are leaving, and removes each machine once it has handed everything over.
-    fn drain(&self, ReconcilerState { nodes, attempts, .. }: &mut ReconcilerState) {
+    fn drain(&self, ReconcilerState { nodes, attempts, by_machine, .. }: &mut ReconcilerState) {
         let mut empty = Vec::new();
         for (id, machine) in nodes.fleet.machines.iter().filter(|(_, machine)| machine.is_leaving) {
             // Stopping a rented machine deletes its disk, so it keeps running while it has files that the peer lacks.
             let mut is_needed = nodes.files_on(id) != (false, false);
             let has_vanished =
                 nodes.fleet.rentals.get(&machine.name).is_some_and(|own| own.stage == RentalStage::Vanished);
-            for (key, attempt) in
-                attempts.iter_mut().filter(|(_, attempt)| attempt.ranks_on(id).next().is_some())
-            {
+            for key in by_machine.get(id).into_iter().flatten() {
+                let Some(attempt) = attempts.get_mut(key) else { continue };
                 if has_vanished {
                     attempt.vanished.insert(id.clone());
                 }

@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use starling_backend::wakes::Wakes;
 use starling_os::supervisor::essential;
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
-use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -30,7 +31,7 @@ pub(crate) struct BackgroundLoops {
     submissions: Arc<Semaphore>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    wake: broadcast::Sender<AttemptKey>,
+    wake: Wakes,
 }
 
 impl BackgroundLoops {
@@ -39,7 +40,7 @@ impl BackgroundLoops {
         driver: Arc<dyn Driver>,
         tasks: TaskTracker,
         stop: CancellationToken,
-        wake: broadcast::Sender<AttemptKey>,
+        wake: Wakes,
     ) -> Self {
         let submissions = Arc::new(Semaphore::new(CALLS_AT_ONCE));
         let calls = Arc::new(Semaphore::new(CALLS_AT_ONCE));

@@ -82,12 +82,7 @@ impl Desk {
         let address = listener.local_addr().expect("an address");
         reconciler.set_line(line::line_file(address, "").expect("a line"));
         let stop = CancellationToken::new();
-        tokio::spawn(line::serve(
-            listener,
-            reconciler.clone(),
-            tokio::sync::broadcast::channel(1).0,
-            stop.clone(),
-        ));
+        tokio::spawn(line::serve(listener, reconciler.clone(), Default::default(), stop.clone()));
         Self { reconciler, store, address: address.to_string(), folder, _line: stop.drop_guard() }
     }
 
