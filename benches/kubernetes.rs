@@ -3,6 +3,7 @@
 //!
 //! `cargo bench --bench kubernetes -- [--starts N] [--pods N] [--changes PER_SECOND] [--seconds S] [--json]`. It starts
 //! a real cluster as simulations/real/kubernetes does, which needs root; otherwise it says so in one line.
+//! With `--running N` it measures only the peer's memory and CPU with N running jobs of its own.
 //! With `IMAGE_VOLUMES=1`, the cluster has that feature, and `copied_supervisor`, which is the default, uses it.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
@@ -21,6 +22,9 @@ use starling_harness::{self as harness, cluster};
 const IMAGE: &str = "localhost/busybox:1";
 const GUARD: &str = "guard_image = \"localhost/starling:1\"";
 const FOREIGN: &str = "/api/v1/namespaces/default/pods";
+const OWN: &str = "/api/v1/namespaces/starling/pods";
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+const KUBELETS_EVERY: Duration = Duration::from_secs(5);
 const STARTS: [&str; 4] = ["plain_job", "no_supervisor", "copied_supervisor", "mounted_supervisor"];
 const PODS_PER_NODE: u64 = 50;
 
@@ -150,11 +154,8 @@ fn foreign_pod(n: u64) -> Value {
     })
 }
 
-/// The peer's peak memory in MB, from its start on, and its share of a core in percent while pods change.
-fn beside_foreign_pods(admin: &Admin, pods: u64) -> (f64, f64) {
-    // They would evict the pods of nodes that never report.
-    cluster::control("stop", &["controllers"]);
-    let nodes = pods.div_ceil(PODS_PER_NODE);
+/// Adds nodes with eight GPUs and without a kubelet.
+fn add_nodes(admin: &Admin, nodes: u64) {
     let node = |n: u64| {
         let has = json!({ "cpu": "64", "memory": "512Gi", "pods": "110", "nvidia.com/gpu": "8" });
         let image = |i: u32| json!({ "names": [format!("registry.example.com/team/image-{i}:1")], "sizeBytes": 1 << 30 });
@@ -169,6 +170,89 @@ fn beside_foreign_pods(admin: &Admin, pods: u64) -> (f64, f64) {
         "PATCH",
         (0..nodes).map(|n| (format!("/api/v1/nodes/far{n}"), json!({ "spec": { "taints": null } }))),
     );
+}
+
+/// Does what the kubelets of those nodes would: renews their leases, starts their pods, and removes deleted ones.
+/// Returns how many pods run.
+fn play_kubelets(admin: &Admin, nodes: u64) -> u64 {
+    let time = std::process::Command::new("date").args(["-u", "+%FT%T.%6NZ"]).output().expect("date").stdout;
+    let time = String::from_utf8_lossy(&time).trim().to_owned();
+    let renewal = json!({ "spec": { "renewTime": time } });
+    admin.send("PATCH", (0..nodes).map(|n| (format!("{LEASES}/far{n}"), renewal.clone())));
+    let request = hyper::Request::get(OWN).body(Vec::new()).expect("a request");
+    let pods: Value = admin.runtime.block_on(admin.client.request(request)).expect("a list");
+    let started_at = format!("{}Z", &time[..19]);
+    let main = json!({ "name": "main", "image": IMAGE, "imageID": "", "ready": true, "restartCount": 0,
+        "state": { "running": { "startedAt": started_at } } });
+    let status =
+        json!({ "status": { "phase": "Running", "podIP": "192.0.2.1", "containerStatuses": [main] } });
+    let mut starts = Vec::new();
+    let mut removals = Vec::new();
+    let mut running = 0;
+    for pod in pods["items"].as_array().expect("pods") {
+        let path = format!("{OWN}/{}", pod["metadata"]["name"].as_str().expect("a name"));
+        if pod["metadata"]["deletionTimestamp"].is_string() {
+            if pod["metadata"]["deletionGracePeriodSeconds"] != 0 {
+                removals.push((path, json!({ "gracePeriodSeconds": 0 })));
+            }
+        } else if pod["status"]["phase"] == "Running" {
+            running += 1;
+        } else if pod["spec"]["nodeName"].is_string() {
+            starts.push((format!("{path}/status"), status.clone()));
+        }
+    }
+    admin.send("PATCH", starts);
+    admin.send("DELETE", removals);
+    running
+}
+
+/// What its own running jobs cost a peer. One job in 1,000 is replaced each second.
+fn running_jobs(admin: &Admin, jobs: u64) {
+    let nodes = jobs.div_ceil(7);
+    let lease =
+        |n| json!({ "metadata": { "name": format!("far{n}") }, "spec": { "leaseDurationSeconds": 40 } });
+    admin.send("POST", (0..nodes).map(|n| (LEASES.to_owned(), lease(n))));
+    add_nodes(admin, nodes);
+    let peer = Peer::start("large", "");
+    // Without a kubelet there is no supervisor, so the jobs need no lease.
+    let spec = "resources: {gpus: 'H200:1'}\non_lost_contact: {grace: never}\nrun: sleep 3600\n";
+    let mut ids = Vec::from_iter((0..jobs).map(|_| submit(&peer.state, spec)));
+    let all_run = || {
+        harness::until_within(Duration::from_secs(900), "all pods run", || {
+            std::thread::sleep(KUBELETS_EVERY);
+            let running = play_kubelets(admin, nodes);
+            if running == jobs { Ok(()) } else { Err(format!("{running} run")) }
+        });
+    };
+    all_run();
+    let since = Instant::now();
+    let before = peer.cpu_seconds();
+    let mut replaced = 0;
+    while since.elapsed().as_secs() < option("--seconds", 60).max(1) {
+        while replaced < since.elapsed().as_secs() * jobs / 1_000 {
+            assert_eq!(harness::cli(&peer.state, &["cancel", &ids.remove(0)]).code, 0);
+            ids.push(submit(&peer.state, spec));
+            replaced += 1;
+        }
+        play_kubelets(admin, nodes);
+        std::thread::sleep(KUBELETS_EVERY);
+    }
+    let percent = 100.0 * (peer.cpu_seconds() - before) / since.elapsed().as_secs_f64();
+    let peak = peer.peak_megabytes();
+    assert_eq!(get(&peer.state, &format!("/v1/jobs/{}", ids[0])).expect("a job")["state"], "running");
+    if has("--json") {
+        println!("{}", json!({ "running": jobs, "peak_mb": peak, "cpu_percent": percent }));
+    } else {
+        println!("{jobs} running jobs: at most {peak:.0} MB, and {percent:.1} % of a core");
+    }
+}
+
+/// The peer's peak memory in MB, from its start on, and its share of a core in percent while pods change.
+fn beside_foreign_pods(admin: &Admin, pods: u64) -> (f64, f64) {
+    // They would evict the pods of nodes that never report.
+    cluster::control("stop", &["controllers"]);
+    let nodes = pods.div_ceil(PODS_PER_NODE);
+    add_nodes(admin, nodes);
     admin.send("POST", (0..pods).map(|n| (FOREIGN.to_owned(), foreign_pod(n))));
 
     let peer = Peer::start("beside", GUARD);
@@ -190,6 +274,9 @@ fn beside_foreign_pods(admin: &Admin, pods: u64) -> (f64, f64) {
 
 fn measure() {
     let admin = Admin::new();
+    if let running @ 1.. = option("--running", 0) {
+        return running_jobs(&admin, running);
+    }
     let (times, pods) = (starts(&admin), option("--pods", 10_000).max(1));
     let (megabytes, percent) = beside_foreign_pods(&admin, pods);
     if has("--json") {

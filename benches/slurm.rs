@@ -5,7 +5,7 @@
 //! simulations/real/slurm does; needs root and Slurm's packages, else it says so in one line.
 //!
 //! With `--foreign N` it measures instead a peer's memory and CPU time beside N pending jobs of another user, over
-//! `--seconds` (120).
+//! `--seconds` (120). With `--running N` it measures them with N running jobs of its own, which turn over.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
 use std::fs;
@@ -145,18 +145,64 @@ fn foreign_jobs(root: &Path, munge: &Munge, jobs: u64, seconds: u64) {
     cluster.run("scancel", &["--user=nobody", "--state=running"]);
 }
 
+/// What its own running jobs cost a peer with the default interval. One job in 1,000 is replaced each second.
+fn running_jobs(root: &Path, munge: &Munge, jobs: u64, seconds: u64) {
+    let enlarge = |dir: &Path| {
+        let conf = fs::read_to_string(dir.join("slurm.conf")).expect("slurm.conf");
+        let node = format!("CPUs={jobs} RealMemory={}", jobs * 100);
+        fs::write(dir.join("slurm.conf"), conf.replace("CPUs=8 RealMemory=8000", &node)).expect("slurm.conf");
+    };
+    let cluster = Cluster::start_edited(root, munge, "large", NODES, "", enlarge);
+    cluster.wait_nodes(NODES.into());
+    let config = slurm(&cluster.conf(), "").replace("interval = \"500ms\"\n", "");
+    let peer = Peer::start(root, "large", &config, None);
+    let begun = root.join("begun");
+    let spec = format!("run: echo x >> {}; while echo step; do sleep 10; done\n", begun.display());
+    let mut ids = Vec::from_iter((0..jobs).map(|_| submit(&peer.state, &spec)));
+    all(&begun, jobs as usize);
+    let since = Instant::now();
+    let before = cpu_seconds(peer.id());
+    let mut replaced = 0;
+    for second in 1..=seconds {
+        while replaced < second * jobs / 1_000 {
+            assert_eq!(harness::cli(&peer.state, &["cancel", &ids.remove(0)]).code, 0);
+            ids.push(submit(&peer.state, &spec));
+            replaced += 1;
+        }
+        std::thread::sleep(Duration::from_secs(second).saturating_sub(since.elapsed()));
+    }
+    let percent = (cpu_seconds(peer.id()) - before) / since.elapsed().as_secs_f64() * 100.0;
+    let peak = peak_megabytes(peer.id());
+    all(&begun, (jobs + replaced) as usize);
+    assert_eq!(lines(&begun) as u64, jobs + replaced, "no job has restarted");
+    if std::env::args().any(|a| a == "--json") {
+        println!("{}", serde_json::json!({ "running": jobs, "peak_mb": peak, "cpu_percent": percent }));
+    } else {
+        println!("{jobs} running jobs: at most {peak:.0} MB, and {percent:.1} % of a core with its commands");
+    }
+    drop(peer);
+    cluster.run("scancel", &["--user=root"]);
+    until("Slurm has ended the jobs", || {
+        let left = cluster.run("squeue", &["--noheader"]).stdout;
+        if left.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&left).into()) }
+    });
+}
+
 fn main() {
     if let Err(why) = sandbox::installed() {
         println!("not tried: {why}");
         return;
     }
-    harness::rig::confine_this_program(sandbox::MEMORY_MIB);
+    harness::rig::confine_this_program(sandbox::MEMORY_MIB + 8 * option("--running", 0));
     let (starts, jobs, seconds) = (option("--starts", 15), option("--jobs", 500), option("--seconds", 4));
     let folder = tempfile::Builder::new().prefix("starling-slurm-bench.").tempdir().expect("a folder");
     let root = folder.path();
     let munge = Munge::start(root);
     if let foreign @ 1.. = option("--foreign", 0) {
         return foreign_jobs(root, &munge, foreign, option("--seconds", 120));
+    }
+    if let running @ 1.. = option("--running", 0) {
+        return running_jobs(root, &munge, running, option("--seconds", 60));
     }
     let a = Cluster::start(root, &munge, "alpha", NODES, "");
     let b = Cluster::start(root, &munge, "beta", NODES, "");

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -43,8 +43,11 @@ def first_child(pid: int) -> int:
 class Cluster:
     """A peer in a PID namespace of its own, so that one signal ends it with all of its jobs."""
 
-    def __init__(self, name: str, *flags: str, group: int | None = None, address: str = "127.0.0.1:0") -> None:
-        self.name, self.address, self.group = name, address, group
+    def __init__(
+        self, name: str, *flags: str, group: int | None = None, address: str = "127.0.0.1:0", kind: Sequence[str] = ()
+    ) -> None:
+        """`kind` has the flags that take the place of two virtual GPUs."""
+        self.name, self.address, self.group, self.kind = name, address, group, kind
         self.start(*flags)
 
     def start(self, *flags: str) -> None:
@@ -58,8 +61,8 @@ class Cluster:
     def launch(self, line: list[str], *flags: str) -> subprocess.Popen[bytes]:
         log = Path(f"{self.name}.log")
         line += [BINARY, "up", "--name", self.name, "--state-dir", os.path.abspath(self.name), "--config", "peer.toml"]
-        line += ["--listen", self.address, *flags]
-        if "--backend" not in flags:
+        line += ["--listen", self.address, *flags, *self.kind]
+        if "--backend" not in flags and not self.kind:
             line += ["--virtual-gpus", f"H100:{GPUS}"]
         with log.open("w") as file:
             process = subprocess.Popen(line, stdout=file, stderr=file, group=self.group)
@@ -102,7 +105,11 @@ def enter_own_network() -> None:
 
 
 def start_mesh(
-    stack: ExitStack, settings: str = "", own_network: bool = False, hosts: tuple[str, str] | None = None
+    stack: ExitStack,
+    settings: str = "",
+    own_network: bool = False,
+    hosts: tuple[str, str] | None = None,
+    kinds: Mapping[str, Sequence[str]] | None = None,
 ) -> dict[str, Cluster]:
     """With `own_network`, the caller moves to a new network namespace, where group ids tell the clusters apart.
 
@@ -119,7 +126,8 @@ def start_mesh(
         if hosts:
             address = f"{hosts[0]}:{7420 + len(clusters)}"
             flags = [flag.replace(*hosts) for flag in [*flags, "--advertise", address]]
-        clusters[name] = Cluster(name, *flags, group=60_000 + len(clusters) if own_network else None, address=address)
+        group = 60_000 + len(clusters) if own_network else None
+        clusters[name] = Cluster(name, *flags, group=group, address=address, kind=(kinds or {}).get(name, ()))
         stack.callback(clusters[name].kill)
     return clusters
 

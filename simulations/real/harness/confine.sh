@@ -5,15 +5,16 @@
 #   confine.sh enter PID COMMAND...    runs a command in the rig that this process belongs to, and in its network
 #
 # A rig's processes, /dev/shm and cgroups go when its first command ends, or when `start` is killed.
+# STARLING_RIG_CORES and STARLING_RIG_TASKS also limit its processor time and its threads, or `start` fails.
 # Its cgroups lie below the caller's, so the caller's limits hold too. Inside, STARLING_TEST_RIG is set.
 set -euo pipefail
 
 usage() { sed -n '2,/^set /s/^# \?//p' "$0" >&2; exit 2; }
 
-# cgroup_of PID memory|unified: the folder of a process's cgroup, if that hierarchy is mounted.
+# cgroup_of PID CONTROLLER|unified: the folder of a process's cgroup, if that hierarchy is mounted.
 cgroup_of() {
-    local filter=(-t cgroup -O memory) controllers='[^:]*\bmemory\b[^:]*' target root path
-    [ "$2" = memory ] || filter=(-t cgroup2) controllers=
+    local filter=(-t cgroup -O "$2") controllers="[^:]*\\b$2\\b[^:]*" target root path
+    [ "$2" != unified ] || filter=(-t cgroup2) controllers=
     read -r target root < <(findmnt -rn "${filter[@]}" -o TARGET,FSROOT) || return 0
     path=$(sed -n "s/^[0-9]*:$controllers://p" "/proc/$1/cgroup")
     path=$target${path#"${root%/}"}
@@ -29,6 +30,22 @@ limit() {
         [ -e "$1/memory.max" ] && echo "$2" >"$1/memory.max" || return
         [ ! -e "$1/memory.swap.max" ] || echo 0 >"$1/memory.swap.max"
     fi
+}
+
+# FILE VALUE GROUP...: writes a limit into whichever of these cgroups has its controller.
+limit_any() {
+    local group
+    for group in "${@:3}"; do
+        if [ -e "$group/$1" ]; then echo "$2" >"$group/$1" && return; fi
+    done
+    return 1
+}
+
+# GROUP...: sets the limits that the caller's variables ask for.
+limit_load() {
+    local quota=$((${STARLING_RIG_CORES:-0} * 100000))
+    if ((quota)); then limit_any cpu.cfs_quota_us $quota "$@" || limit_any cpu.max "$quota 100000" "$@" || return; fi
+    [ -z "${STARLING_RIG_TASKS:-}" ] || limit_any pids.max "$STARLING_RIG_TASKS" "$@"
 }
 
 # GROUP...: removes these cgroups once standard input has ended, and their processes have too.
@@ -48,7 +65,7 @@ start() {
     local mib=$1 name=starling-rig-$SRANDOM hierarchy parent group groups=() is_limited=false lifeline sweeper code=0
     shift
     # Local peers make cgroups in the unified hierarchy, even where it has no controllers. They must go with the rig.
-    for hierarchy in memory unified; do
+    for hierarchy in memory unified ${STARLING_RIG_CORES:+cpu} ${STARLING_RIG_TASKS:+pids}; do
         parent=$(cgroup_of $$ $hierarchy)
         if [ -w "$parent" ]; then groups+=("$parent/$name"); fi
     done
@@ -59,6 +76,10 @@ start() {
         mkdir "$group"
         if limit "$group" $((mib << 20)); then is_limited=true; fi
     done
+    limit_load "${groups[@]}" || {
+        echo "error: no cgroup below the caller's can limit this rig's processor time and threads" >&2
+        exit 1
+    }
     $is_limited || echo "warning: this rig has NO MEMORY LIMIT of its own, because no memory cgroup can be made below" \
         "the caller's. With cgroup v2, limit the caller: systemd-run --scope -p MemoryMax=${mib}M COMMAND" >&2
 
