@@ -83,7 +83,10 @@ class Bench:
         await asyncio.sleep(self.args.seconds / 3)
         pids = [cluster.peer for cluster in self.clusters.values()] + [os.getpid()]
         before, began = [ticks_seconds(pid) for pid in pids], time.monotonic()
+        samples, lines = self.world.samples, self.world.lines
         await asyncio.sleep(self.args.seconds)
+        self.note("samples_per_second", (self.world.samples - samples) / self.args.seconds)
+        self.note("log_lines_per_second", (self.world.lines - lines) / self.args.seconds)
         peer, *others, own = [100 * (ticks_seconds(pid) - used) / (time.monotonic() - began) for pid, used in zip(pids, before)]
         turnover.cancel()
         self.note("peer_cpu_percent", peer)
@@ -146,8 +149,6 @@ class Bench:
 
     async def run(self) -> dict[str, float]:
         await self.start()
-        # The collector would stop all imitations at once, again and again, for objects that stay.
-        gc.freeze()
         for stage in self.args.only:
             await getattr(self, stage)()
         if self.world.faults:
@@ -165,6 +166,8 @@ def main() -> None:
     args = parser.parse_args()
     if not 0 < args.jobs < (args.machines - RACK) * GPUS or args.seconds < 1:
         parser.error("the jobs must fit on the machines without one rack, and --seconds must be at least 1")
+    # The collector would stop all imitations at once, again and again, for objects that stay.
+    gc.set_threshold(200_000)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     with sandbox() as stack:

@@ -8,6 +8,7 @@ import json
 import os
 import platform
 import random
+import socket
 import ssl
 import time
 from collections.abc import Coroutine
@@ -67,6 +68,9 @@ class World:
     running: dict[str, "Rank"] = field(default_factory=dict)
     starts: int = 0
     pauses: int = 0
+    # The samples and log lines that the peer has confirmed.
+    samples: int = 0
+    lines: int = 0
     # Starts while an earlier attempt of the job still ran, and anything else that must not happen.
     faults: list[str] = field(default_factory=list)
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
@@ -86,7 +90,7 @@ class World:
 class Line(asyncio.Protocol):
     """A supervisor's connection."""
 
-    def __init__(self, woken: asyncio.Event | None) -> None:
+    def __init__(self, woken: asyncio.Event) -> None:
         self.woken = woken
         self.buffer = b""
         self.answer: asyncio.Future[bytes | None] | None = None
@@ -100,7 +104,7 @@ class Line(asyncio.Protocol):
         for line in lines:
             if line != b"{}":
                 self.settle(line)
-            elif self.woken:
+            else:
                 self.woken.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -114,6 +118,10 @@ class Rank:
         self.machine, self.world, self.id = machine, machine.world, order["id"]
         self.job = self.id[0]["job"]
         self.secret = bytes.fromhex(order["secret"])
+        question = {"key": self.id[0], "part": "", "guard": machine.instance, "takes_visits": True, "pause_obstacle": None}
+        head = json.dumps(question)[:-1] + ',"what":'
+        self.head = head.encode(), json.dumps(head)[1:-1].encode()
+        self.sampler: socket.socket | None = None
         self.woken = asyncio.Event()
         self.line: tuple[asyncio.Transport, Line] | None = None
         self.report: Json = {"guard": machine.instance, "is_certain": False, "has_sent_logs": False, "has_sent_files": False}
@@ -129,31 +137,28 @@ class Rank:
         self.outcome = self.outcome or outcome
         self.woken.set()
 
-    async def connect(self, woken: asyncio.Event | None) -> tuple[asyncio.Transport, Line]:
-        loop, machine = asyncio.get_running_loop(), self.machine
-        return await loop.create_connection(lambda: Line(woken), *machine.peer, local_addr=(machine.address, 0))
+    def sealed(self, what: tuple[bytes, bytes]) -> bytes:
+        nonce = b"%032x" % random.getrandbits(128)
+        plain, escaped = self.head
+        mac = hmac.digest(self.secret, b'starling line 1 guard\n%b%b,"nonce":"%b"}' % (plain, what[0], nonce), "sha256")
+        return b'{"body":"%b%b,\\"nonce\\":\\"%b\\"}","mac":"%b"}\n' % (escaped, what[1], nonce, mac.hex().encode())
 
     async def exchange(self, line: tuple[asyncio.Transport, Line], what: tuple[bytes, bytes]) -> Json | None:
         (transport, protocol), loop = line, asyncio.get_running_loop()
-        nonce = os.urandom(16).hex()
-        question = {"key": self.id[0], "part": "", "guard": self.machine.instance, "nonce": nonce, "takes_visits": True}
-        head = json.dumps(question)[:-1] + ',"pause_obstacle":null,"what":'
-        mac = hmac.digest(self.secret, b"starling line 1 guard\n" + head.encode() + what[0] + b"}", "sha256").hex()
-        if transport.is_closing():
-            return None
         protocol.answer = loop.create_future()
-        transport.write(b'{"body":' + json.dumps(head)[:-1].encode() + what[1] + f'}}","mac":"{mac}"}}\n'.encode())
+        transport.write(self.sealed(what))
         timer = loop.call_later(ANSWER_WITHIN, protocol.settle, None)
         sealed = await protocol.answer
         timer.cancel()
-        return json.loads(json.loads(sealed)["body"]) if sealed else None
+        return json.loads(json.loads(sealed.decode())["body"]) if sealed else None
 
     async def ask(self, what: tuple[bytes, bytes]) -> Json:
         """Returns an empty answer if none has come."""
         asked_at, was_paused = time.monotonic(), self.is_paused()
         with suppress(OSError):
             if not self.line or self.line[0].is_closing():
-                self.line = await self.connect(self.woken)
+                connect, machine = asyncio.get_running_loop().create_connection, self.machine
+                self.line = await connect(lambda: Line(self.woken), *machine.peer, local_addr=(machine.address, 0))
             if answer := await self.exchange(self.line, what):
                 if answer["age_us"] is not None:
                     self.renewed_at = max(self.renewed_at, asked_at - answer["age_us"] / 1e6)
@@ -165,12 +170,28 @@ class Rank:
             self.line[0].abort()
         return {}
 
-    async def send_samples(self) -> None:
-        # A real supervisor also opens a connection for each.
+    def send_samples(self) -> None:
+        """A real supervisor also opens a connection for each. On loopback that takes no time, unless the peer is full."""
+        self.drop_samples()
+        self.sampler = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        try:
+            self.sampler.bind((self.machine.address, 0))
+            self.sampler.connect_ex(self.machine.peer)
+            self.sampler.sendall(self.sealed(SAMPLES))
+            asyncio.get_running_loop().add_reader(self.sampler.fileno(), self.samples_answered)
+        except OSError:
+            self.drop_samples()
+
+    def samples_answered(self) -> None:
         with suppress(OSError):
-            line = await self.connect(None)
-            await self.exchange(line, SAMPLES)
-            line[0].close()
+            self.world.samples += bool(self.sampler and self.sampler.recv(4096))
+        self.drop_samples()
+
+    def drop_samples(self) -> None:
+        if self.sampler:
+            asyncio.get_running_loop().remove_reader(self.sampler.fileno())
+            self.sampler.close()
+            self.sampler = None
 
     def begin(self) -> None:
         earlier = self.world.running.get(self.job)
@@ -183,6 +204,7 @@ class Rank:
     def vanish(self) -> None:
         if self.world.running.get(self.job) is self:
             del self.world.running[self.job]
+        self.drop_samples()
         if self.line:
             self.line[0].abort()
 
@@ -204,7 +226,7 @@ class Rank:
             await self.ask(ASK)
             if time.monotonic() >= sample_at and not self.is_paused():
                 sample_at = max(sample_at + SAMPLE_EVERY, time.monotonic())
-                self.world.spawn(self.send_samples())
+                self.send_samples()
                 self.machine.log(self)
         ended = {"outcome": self.outcome, "started_at": self.report.get("started_at"), "at": wall_ms()}
         await self.ask(quoted({"ended": ended}))
@@ -269,6 +291,7 @@ class Machine:
             self.want(message["wanted"]["ranks"])
         elif "stored" in message and (rank := self.ranks.get(json.dumps(message["stored"]["id"]))):
             rank.logged = message["stored"]["offset"]
+            self.world.lines += 1
         elif "refused" in message and message["refused"]["is_final"]:
             raise RuntimeError(message["refused"]["why"])
 

@@ -79,6 +79,7 @@ class Cluster:
         """Only the peer is away, as if it ran on a login node."""
         os.kill(self.peer, signal.SIGKILL)
         time.sleep(seconds)
+        until("the peer has exited", lambda: not Path(f"/proc/{self.peer}").exists())
         self.peer = first_child(self.launch(["nsenter", f"--target={self.init}", "--pid", "--mount", "--wd"]).pid)
 
     def cut_off(self, seconds: float, open_port: int) -> None:

@@ -20,7 +20,8 @@ use starling_supervisor::attempts::folder::{read_json, write_json};
 use starling_supervisor::environment::group_addresses::AddressSource;
 use starling_supervisor::files::channel::TLS_FIRST_BYTE;
 use starling_supervisor::guard::remote::{
-    Answer, From, FullAnswer, FullQuestion, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
+    Answer, From, FullAnswer, FullQuestion, LINE_BYTES_MAX, LineFile, Question, What, claimed_sender, open,
+    seal,
 };
 use starling_supervisor::secrets::{SecretSource, exchange};
 use starling_supervisor::streams::replica::tunnel::Tunnels;
@@ -83,6 +84,10 @@ pub trait GuardListener: Send + Sync + 'static {
     /// Stores the account (the report of pauses and early stops) of a guard that shares no folder with the peer.
     /// Blocks.
     fn keep_account(&self, _key: AttemptKey, _rank: u32, _account: &Account) {}
+    /// How many questions may block at once, each in a thread of its own.
+    fn answers_at_once(&self) -> usize {
+        512
+    }
     /// What guards get besides their leases.
     fn offers(&self) -> &Offers;
     /// Takes a connection on which a guard wants to move files. By default it is closed.
@@ -153,6 +158,7 @@ pub async fn serve(
 ) {
     let tasks = TaskTracker::new();
     let room = Arc::new(Semaphore::new(connections_max()));
+    let turns = Arc::new(Semaphore::new(reconciler.answers_at_once()));
     loop {
         let accepted = tokio::select! { biased;
             () = stop.cancelled() => break,
@@ -163,12 +169,13 @@ pub async fn serve(
                 let Ok(permit) = room.clone().try_acquire_owned() else { continue };
                 let reconciler = reconciler.clone();
                 let wakes = wakes.clone();
+                let turns = turns.clone();
                 let stop = stop.clone();
                 tasks.spawn_boxed(async move {
                     let _permit = permit;
                     tokio::select! { biased;
                         () = stop.cancelled() => {}
-                        _ = converse(stream, reconciler, wakes) => {}
+                        _ = converse(stream, reconciler, wakes, &turns) => {}
                     }
                 });
             }
@@ -182,7 +189,12 @@ pub async fn serve(
     tasks.wait().await;
 }
 
-async fn converse(stream: TcpStream, reconciler: Arc<impl GuardListener>, wakes: Wakes) -> io::Result<()> {
+async fn converse(
+    stream: TcpStream,
+    reconciler: Arc<impl GuardListener>,
+    wakes: Wakes,
+    turns: &Semaphore,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut first = [0];
     tokio::time::timeout(SILENCE, stream.peek(&mut first)).await??;
@@ -206,16 +218,17 @@ async fn converse(stream: TcpStream, reconciler: Arc<impl GuardListener>, wakes:
         if !has_line {
             return Ok(());
         }
-        let Some(Question { key, part, .. }) = claimed(&line) else { return Ok(()) };
+        let Some((key, part)) = claimed_sender(&line) else { return Ok(()) };
         // This comes before the answer is made, so that no later change goes unnoticed.
         if sleeper.as_ref().is_none_or(|sleeper: &Sleeper| sleeper.key != key) {
             sleeper = Some(wakes.listen(key));
         }
         let text = std::mem::take(&mut line);
         let hears = reconciler.clone();
-        let heard = task::spawn_blocking(move || hear(&*hears, key, &part, &text));
-        let Some(Heard { secret, what, mut full, visited_rank }) = heard.await.map_err(io::Error::other)?
-        else {
+        let turn = turns.acquire().await.map_err(io::Error::other)?;
+        let heard = task::spawn_blocking(move || hear(&*hears, key, &part, &text)).await;
+        drop(turn);
+        let Some(Heard { secret, what, mut full, visited_rank }) = heard.map_err(io::Error::other)? else {
             return Ok(());
         };
         let offers = reconciler.offers();
@@ -225,7 +238,8 @@ async fn converse(stream: TcpStream, reconciler: Arc<impl GuardListener>, wakes:
         if answer.stop.is_none() {
             match (what, offers.addresses.get()) {
                 (What::Secrets(public), _) => {
-                    answer.secrets = Some(exchange::answer(offers.secrets.get().cloned(), key, &public).await)
+                    let source = offers.secrets.get().cloned();
+                    answer.secrets = Some(Box::pin(exchange::answer(source, key, &public)).await)
                 }
                 (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
                 _ => {}
@@ -235,7 +249,8 @@ async fn converse(stream: TcpStream, reconciler: Arc<impl GuardListener>, wakes:
         writer.write_all(&answer).await?;
         if let Some(tunnels) = tunnels {
             let socket = reader.into_inner().reunite(writer).map_err(io::Error::other)?;
-            return tunnels.accept(key, visited_rank, &secret, socket).await;
+            // Boxed, because every connection would otherwise carry the state of a TLS handshake.
+            return Box::pin(tunnels.accept(key, visited_rank, &secret, socket)).await;
         }
     }
 }

@@ -173,6 +173,13 @@ impl TrackedAttempt {
     /// The ranks that may be given up. Without a grace period, only a stop that starts no other attempt allows that.
     pub fn lost(&self, leeway: Leeway, is_last_stop: bool, now: Instant) -> Vec<u32> {
         let spec = &self.stored.work.spec;
+        // Every round asks this of every attempt, and nearly all have answered lately.
+        if self
+            .silent_for(spec.on_lost_contact.grace.map_or(SILENT, |lease| lease.min(SILENT)), now)
+            .is_empty()
+        {
+            return Vec::new();
+        }
         match spec.on_lost_contact.grace.zip(pause::grace_of_nodes(spec)) {
             Some((lease, longer)) => {
                 let is_lost = |rank: &u32| {

@@ -26,7 +26,7 @@ use starling_supervisor::streams::replica::tunnel;
 use super::attempt::{RankEnd, TrackedAttempt};
 use super::protocol::{Fetch, Phase, hash};
 use super::session;
-use crate::reconciler::{AttemptReconciler, BEGUN, ReconcilerState, log_failure};
+use crate::reconciler::{AttemptReconciler, BEGUN, ReconcilerState, THREADS_AT_LOCK, log_failure};
 
 pub fn rank_of(part: &str) -> u32 {
     part.strip_prefix("node-").and_then(|number| number.parse().ok()).unwrap_or(0)
@@ -193,6 +193,10 @@ impl GuardListener for AttemptReconciler {
 
     fn has_leader_succeeded(&self, key: AttemptKey) -> bool {
         lock(&self.state).attempts.get(&key).is_some_and(TrackedAttempt::has_leader_succeeded)
+    }
+
+    fn answers_at_once(&self) -> usize {
+        THREADS_AT_LOCK
     }
 
     fn offers(&self) -> &Offers {

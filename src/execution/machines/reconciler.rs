@@ -51,6 +51,9 @@ pub const BEGUN: &str = "begun.json";
 /// The range of a gang's `MASTER_PORT`. It lies above the ports of service replicas, and below torchrun's default and
 /// those that the kernel hands out.
 const MASTER_PORTS: Range<u16> = 20_000..29_400;
+/// How many threads serve guards at once, and how many serve agents. Nearly all their work needs the lock on the state,
+/// so more would only wait for it, which costs memory and wake-ups.
+pub const THREADS_AT_LOCK: usize = 4;
 /// A longer time between two rounds of reconciliation means that the whole peer was paused.
 const PAUSE_MIN: Span = Span::secs(10);
 
@@ -119,6 +122,8 @@ pub struct AttemptReconciler {
     pub renewals: Renewals,
     pub files: FileServer,
     pub offers: Offers,
+    /// The turns of the agents' sessions at the lock.
+    pub session_turns: tokio::sync::Semaphore,
     pub provider: Provider,
     pub shutdown: tokio_util::sync::CancellationToken,
 }
@@ -157,6 +162,7 @@ impl AttemptReconciler {
             out: Outbox::default(),
             renewals: Renewals::default(),
             offers: Offers::default(),
+            session_turns: tokio::sync::Semaphore::new(THREADS_AT_LOCK),
             provider: Provider::default(),
             shutdown: Default::default(),
             config,

@@ -68,6 +68,7 @@ impl Session {
         work: impl FnOnce(&Self, &mut ReconcilerState) -> T + Send + 'static,
     ) -> io::Result<T> {
         let this = self.clone();
+        let _turn = self.reconciler.session_turns.acquire().await.map_err(io::Error::other)?;
         Ok(task::spawn_blocking(move || work(&this, &mut lock(&this.reconciler.state))).await?)
     }
 

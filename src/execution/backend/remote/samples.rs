@@ -19,8 +19,7 @@ const FOLDER: &str = "samples";
 static FILES: Mutex<()> = Mutex::new(());
 
 /// Overwrites a file of JSON in place. Replacing it would cost a new inode and a write to the disk for every sample.
-fn overwrite(path: &Path, samples: &Samples) -> io::Result<()> {
-    let mut text = serde_json::to_vec(samples)?;
+fn overwrite(path: &Path, mut text: Vec<u8>) -> io::Result<()> {
     let _held = lock(&FILES);
     let file = private::options().create(true).truncate(false).write(true).open(path)?;
     let length = file.metadata()?.len();
@@ -33,13 +32,17 @@ fn overwrite(path: &Path, samples: &Samples) -> io::Result<()> {
 /// Stores what a rank on this node has sent, unless it breaks a limit. Blocks.
 pub fn store(attempt: &AttemptDir, rank: u32, node: Option<String>, text: &str) {
     let Some(mut samples) = serde_json::from_str(text).ok().filter(Samples::is_sound) else { return };
-    if let Some(fault) = &mut samples.gpu_fault {
-        fault.node = node;
-    }
+    let text = match &mut samples.gpu_fault {
+        Some(fault) => {
+            fault.node = node;
+            serde_json::to_vec(&samples).unwrap_or_default()
+        }
+        None => text.into(),
+    };
     let folder = attempt.file(FOLDER);
     // The folder exists from the second call on.
     let _ = fs::create_dir(&folder);
-    if let Err(error) = overwrite(&folder.join(format!("{rank:04}.json")), &samples) {
+    if let Err(error) = overwrite(&folder.join(format!("{rank:04}.json")), text) {
         tracing::debug!(%error, "an attempt's samples could not be stored in {}", folder.display());
     }
 }

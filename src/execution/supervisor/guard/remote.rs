@@ -217,6 +217,17 @@ pub fn claimed(line: &[u8]) -> Option<Question> {
     serde_json::from_str(&sealed.body).ok()
 }
 
+/// Like [`claimed`], but decodes only the attempt and the part, and skips a long content.
+pub fn claimed_sender(line: &[u8]) -> Option<(AttemptKey, String)> {
+    #[derive(Deserialize)]
+    struct Sender {
+        key: AttemptKey,
+        part: String,
+    }
+    let sealed: Sealed = serde_json::from_slice(line).ok()?;
+    serde_json::from_str(&sealed.body).ok().map(|Sender { key, part }| (key, part))
+}
+
 /// A peer's answer, with its time converted to this machine's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Told {

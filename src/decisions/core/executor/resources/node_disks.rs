@@ -31,21 +31,22 @@ enum Obstacle<'a> {
 fn obstacle<'a>(
     cx: &Context,
     disk: &'a NodeDisk,
+    job: JobId,
     claim: &'a Claim,
     terms: &'a Terms,
 ) -> Option<Obstacle<'a>> {
     if let Some((tenant, remedy)) = disk.state.crowded.get_key_value(&claim.birth.tenant)
-        && cx.crowding.delays(claim.birth.id(), claim.epoch)
+        && cx.crowding.delays(job, claim.epoch)
     {
         return Some(Obstacle::Share { tenant, remedy });
     }
-    if disk.lacks_volume_of.contains(&claim.birth.id()) {
+    if disk.lacks_volume_of.contains(&job) {
         return Some(Obstacle::Volume);
     }
-    if disk.lacks_program_of.contains(&claim.birth.id()) {
+    if disk.lacks_program_of.contains(&job) {
         return Some(Obstacle::Program);
     }
-    if disk.lacks_room_for.contains(&claim.birth.id()) {
+    if disk.lacks_room_for.contains(&job) {
         return Some(Obstacle::WasFull);
     }
     let needs = terms.needs.as_ref()?;
@@ -118,7 +119,15 @@ impl Executor {
         claim: &'a Claim,
         terms: &'a Terms,
     ) -> Vec<(&'a NodeDisk, Obstacle<'a>)> {
-        self.node_disks.iter().filter_map(|disk| Some((disk, obstacle(cx, disk, claim, terms)?))).collect()
+        if self.node_disks.is_empty() {
+            return Vec::new();
+        }
+        // An id is a hash, which is too costly to compute for each of a thousand nodes.
+        let job = claim.birth.id();
+        self.node_disks
+            .iter()
+            .filter_map(|disk| Some((disk, obstacle(cx, disk, job, claim, terms)?)))
+            .collect()
     }
 
     pub(crate) fn on_suitable_nodes(&self, cx: &Context, need: Need, claim: &Claim, terms: &Terms) -> Need {
