@@ -254,6 +254,30 @@ stage_faults_long() {
     suite local_backend --ignored servers:: paused::
     suite system --ignored volumes::
 }
+
+# bench CONDITION SCRIPT ARGUMENT...: `expect` with a benchmark, which also fails if it sees a job lost or run twice.
+bench() {
+    if ! { [[ $(id -u) == 0 ]] && unshare --pid --net --fork true; }; then
+        skip "benches/$2 needs root and namespaces"
+        return
+    fi
+    [[ -e $logs/programs ]] || stage_compile
+    expect "$1" env "STARLING_BINARY=${STARLING_BINARY:-$target/debug/starling}" "$python" -B "benches/$2" "${@:3}" --json
+}
+
+# One search through all of /proc would take two reads for each of the other processes.
+stage_load() {
+    bench 'log_lines_per_second > 0 and samples_per_second > 0 and restart_restarted_jobs == 0' \
+        scale.py --machines 14 --jobs 40 --seconds 6 --only steady views restart &
+    local code=0
+    bench '0 < most_reads_for_a_pause < 2 * 2500' overload.py --jobs 10 --others 2500 --grace 12 --seconds 0 || code=$?
+    wait $! && return "$code"
+}
+stage_load_long() {
+    bench 'answer_after_thaw_s > 0' overload.py --jobs 300 --seconds 0
+    bench 'rack_jobs > 0 and failover_last_s > 0' scale.py --machines 40 --jobs 300 --seconds 10
+}
+
 stage_rent() {
     [[ -e $logs/programs ]] || stage_compile
     suite starling_core --ignored rent::
