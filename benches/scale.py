@@ -8,6 +8,7 @@ docs/development/benchmarks.md has the method.
 import argparse
 import asyncio
 import gc
+import logging
 import os
 import random
 import resource
@@ -166,6 +167,8 @@ def main() -> None:
     args = parser.parse_args()
     if not 0 < args.jobs < (args.machines - RACK) * GPUS or args.seconds < 1:
         parser.error("the jobs must fit on the machines without one rack, and --seconds must be at least 1")
+    # Thousands of connections break when their peer is killed, and each would be reported.
+    logging.getLogger("asyncio").setLevel(logging.ERROR)
     # The collector would stop all imitations at once, again and again, for objects that stay.
     gc.set_threshold(200_000)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]

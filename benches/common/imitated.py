@@ -121,6 +121,7 @@ class Rank:
         question = {"key": self.id[0], "part": "", "guard": machine.instance, "takes_visits": True, "pause_obstacle": None}
         head = json.dumps(question)[:-1] + ',"what":'
         self.head = head.encode(), json.dumps(head)[1:-1].encode()
+        self.quiet_until = 0.0
         self.sampler: socket.socket | None = None
         self.woken = asyncio.Event()
         self.line: tuple[asyncio.Transport, Line] | None = None
@@ -159,7 +160,7 @@ class Rank:
             if not self.line or self.line[0].is_closing():
                 connect, machine = asyncio.get_running_loop().create_connection, self.machine
                 self.line = await connect(lambda: Line(self.woken), *machine.peer, local_addr=(machine.address, 0))
-            if answer := await self.exchange(self.line, what):
+            if answer := not self.line[0].is_closing() and await self.exchange(self.line, what):
                 if answer["age_us"] is not None:
                     self.renewed_at = max(self.renewed_at, asked_at - answer["age_us"] / 1e6)
                     self.world.pauses += was_paused and not self.is_paused() and "started_at" in self.report
@@ -184,7 +185,10 @@ class Rank:
 
     def samples_answered(self) -> None:
         with suppress(OSError):
-            self.world.samples += bool(self.sampler and self.sampler.recv(4096))
+            if sealed := self.sampler and self.sampler.recv(4096):
+                self.world.samples += 1
+                pause = json.loads(json.loads(sealed)["body"]).get("samples_pause", 0)
+                self.quiet_until = time.monotonic() + pause / 1e6
         self.drop_samples()
 
     def drop_samples(self) -> None:
@@ -226,7 +230,8 @@ class Rank:
             await self.ask(ASK)
             if time.monotonic() >= sample_at and not self.is_paused():
                 sample_at = max(sample_at + SAMPLE_EVERY, time.monotonic())
-                self.send_samples()
+                if time.monotonic() >= self.quiet_until:
+                    self.send_samples()
                 self.machine.log(self)
         ended = {"outcome": self.outcome, "started_at": self.report.get("started_at"), "at": wall_ms()}
         await self.ask(quoted({"ended": ended}))

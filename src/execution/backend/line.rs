@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use starling_base::Span;
 use starling_base::address::Address;
 use starling_os::clock;
 use starling_os::task::{self, SpawnBoxed};
@@ -38,6 +39,9 @@ const CONNECTIONS_MAX: u64 = 32_768;
 /// After the peer's restart, all guards connect within seconds.
 const BACKLOG: u32 = 4_096;
 const READ_BYTES: usize = 2_048;
+/// Samples carry an attempt's whole history, and cost several times as much as a question about the lease. So a peer
+/// asks its guards to send, and reads, about one set of samples in this time at most.
+pub const SAMPLES_SPACING: Span = Span::millis(5);
 /// A connection that is silent for this long is closed. No guard is silent that long, so only callers without a secret
 /// are cut off.
 const SILENCE: std::time::Duration = std::time::Duration::from_secs(120);
@@ -64,11 +68,11 @@ pub trait GuardListener: Send + Sync + 'static {
     /// Handles a message from an authenticated guard, and answers it.
     fn heard(&self, question: Question) -> Answer;
     /// The extended grace period for a guard that shares no folder with the peer. Blocks.
-    fn extension(&self, _key: AttemptKey) -> Option<starling_base::Span> {
+    fn extension(&self, _key: AttemptKey) -> Option<Span> {
         None
     }
     /// The raised time limit, for a guard that shares no folder with the peer. Blocks.
-    fn time_limit(&self, _key: AttemptKey) -> Option<starling_base::Span> {
+    fn time_limit(&self, _key: AttemptKey) -> Option<Span> {
         None
     }
     /// Whether the attempt's leading rank has exited with 0, for a guard that cannot see that itself. Blocks.
@@ -149,6 +153,20 @@ pub fn line_file(local: SocketAddr, host: &str) -> io::Result<LineFile> {
     Ok(LineFile { addresses: vec![address.to_string()], boot: clock::boot_id()?, port: local.port() })
 }
 
+/// What all connections share.
+struct Load {
+    /// The most connections, and the room for further ones.
+    most: usize,
+    room: Arc<Semaphore>,
+    /// The turns for questions that may block.
+    turns: Semaphore,
+}
+
+/// How long each of so many guards should wait between its samples. None if that is too short to matter.
+fn samples_pause(guards: usize) -> Option<Span> {
+    Some(SAMPLES_SPACING.scale(guards as u64, 1)).filter(|pause| *pause >= Span::secs(5))
+}
+
 /// Serves guards until it is stopped.
 pub async fn serve(
     listener: TcpListener,
@@ -157,8 +175,10 @@ pub async fn serve(
     stop: CancellationToken,
 ) {
     let tasks = TaskTracker::new();
-    let room = Arc::new(Semaphore::new(connections_max()));
-    let turns = Arc::new(Semaphore::new(reconciler.answers_at_once()));
+    let most = connections_max();
+    let room = Arc::new(Semaphore::new(most));
+    let load =
+        Arc::new(Load { most, room: room.clone(), turns: Semaphore::new(reconciler.answers_at_once()) });
     loop {
         let accepted = tokio::select! { biased;
             () = stop.cancelled() => break,
@@ -169,13 +189,13 @@ pub async fn serve(
                 let Ok(permit) = room.clone().try_acquire_owned() else { continue };
                 let reconciler = reconciler.clone();
                 let wakes = wakes.clone();
-                let turns = turns.clone();
+                let load = load.clone();
                 let stop = stop.clone();
                 tasks.spawn_boxed(async move {
                     let _permit = permit;
                     tokio::select! { biased;
                         () = stop.cancelled() => {}
-                        _ = converse(stream, reconciler, wakes, &turns) => {}
+                        _ = converse(stream, reconciler, wakes, &load) => {}
                     }
                 });
             }
@@ -193,7 +213,7 @@ async fn converse(
     stream: TcpStream,
     reconciler: Arc<impl GuardListener>,
     wakes: Wakes,
-    turns: &Semaphore,
+    load: &Load,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut first = [0];
@@ -225,12 +245,15 @@ async fn converse(
         }
         let text = std::mem::take(&mut line);
         let hears = reconciler.clone();
-        let turn = turns.acquire().await.map_err(io::Error::other)?;
+        let turn = load.turns.acquire().await.map_err(io::Error::other)?;
         let heard = task::spawn_blocking(move || hear(&*hears, key, &part, &text)).await;
         drop(turn);
         let Some(Heard { secret, what, mut full, visited_rank }) = heard.map_err(io::Error::other)? else {
             return Ok(());
         };
+        if matches!(what, What::Samples(_)) {
+            full.samples_pause = samples_pause(load.most - load.room.available_permits());
+        }
         let offers = reconciler.offers();
         let answer = &mut full.answer;
         let tunnels = (what == What::Tunnel).then_some(&offers.tunnels);
@@ -295,6 +318,7 @@ fn hear(backend: &dyn GuardListener, key: AttemptKey, part: &str, line: &[u8]) -
         is_visited,
         has_leader_succeeded: backend.has_leader_succeeded(key),
         has_pods_on_one_node: has_begun && backend.has_pods_on_one_node(key),
+        samples_pause: None,
         answer,
     };
     Some(Heard { secret, what, full, visited_rank: for_visit.then_some(rank) })
@@ -314,4 +338,18 @@ async fn next(
         return Ok(false);
     }
     if line.last() == Some(&b'\n') { Ok(true) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_crowd_of_guards_is_asked_for_fewer_samples_and_older_peers_ask_for_none() {
+        let pauses = [1, 999, 1_000, 10_000].map(samples_pause);
+        assert_eq!(pauses, [None, None, Some(Span::secs(5)), Some(Span::secs(50))]);
+        let pause = |text| serde_json::from_str::<FullAnswer>(text).expect("an answer").samples_pause;
+        assert_eq!(pause(r#"{"nonce":"n","samples_pause":50000000}"#), pauses[3]);
+        assert_eq!(pause(r#"{"nonce":"n"}"#), None);
+    }
 }

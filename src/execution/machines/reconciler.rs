@@ -221,7 +221,7 @@ impl AttemptReconciler {
         self.out.say(BackendEvent::Adopted { running: running.clone() });
         for (key, attempt) in state.attempts.iter_mut().filter(|(_, attempt)| !attempt.is_closed) {
             if let Some(started) = self.dir(*key).started()? {
-                self.report_start(*key, attempt, started.at);
+                self.announce_start(*key, attempt, started.at);
             }
         }
         for (key, ended) in over {
@@ -404,17 +404,21 @@ impl AttemptReconciler {
 
     /// Records and reports an attempt's start, once.
     pub fn report_start(&self, key: AttemptKey, attempt: &mut TrackedAttempt, at: WallTime) {
-        if !attempt.is_closed && !std::mem::replace(&mut attempt.is_start_reported, true) {
+        if !attempt.is_closed && !attempt.is_start_reported {
             log_failure(
                 key,
                 "record that an attempt started",
                 self.dir(key).write_started(&Started { at, nodes: None }),
             );
-            let nodes: BTreeSet<&str> =
-                attempt.places().map(|(_, place)| place.node.as_str()).compact_collect();
-            self.out.say(BackendEvent::Where { key, nodes: Vec::from_iter(nodes).join(",") });
-            self.out.say(BackendEvent::Started { key, at });
+            self.announce_start(key, attempt, at);
         }
+    }
+
+    fn announce_start(&self, key: AttemptKey, attempt: &mut TrackedAttempt, at: WallTime) {
+        attempt.is_start_reported = true;
+        let nodes: BTreeSet<&str> = attempt.places().map(|(_, place)| place.node.as_str()).compact_collect();
+        self.out.say(BackendEvent::Where { key, nodes: Vec::from_iter(nodes).join(",") });
+        self.out.say(BackendEvent::Started { key, at });
     }
 
     /// Reports a note on an open attempt, unless it repeats the last one.

@@ -151,6 +151,7 @@ impl StandIn<'_> {
             is_visited: false,
             has_leader_succeeded: attempt.has_leader_succeeded(),
             has_pods_on_one_node: false,
+            samples_pause: None,
         };
         stream.write_all(&seal(&attempt.secret(rank), From::Peer, &answer)?).await.ok()
     }

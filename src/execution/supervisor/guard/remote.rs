@@ -134,6 +134,9 @@ pub struct FullAnswer {
     /// Several of the attempt's pods have GPUs of one node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_pods_on_one_node: bool,
+    /// The least time until the guard's next regular samples, if the peer has very many guards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub samples_pause: Option<Span>,
 }
 
 /// A question as it is sent. Older peers ignore the rest.

@@ -86,6 +86,10 @@ impl Agenda {
         self.waiting.remove(job);
     }
 
+    pub fn running_count(&self) -> u64 {
+        self.running.jobs.len() as u64
+    }
+
     /// Schedules a look at every running job.
     pub fn look_at_running(&mut self) {
         self.running.walk = Some(None);

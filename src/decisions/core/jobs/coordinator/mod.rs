@@ -75,6 +75,8 @@ pub(crate) use why::no_room;
 const REQUEST_EVERY: Span = Span::secs(2);
 /// A placed job's cluster is prompted this often to read the record, until the record shows that it has acted.
 const PROMPT_EVERY: Span = Span::secs(1);
+/// About the most prompts that a coordinator sends in that time for jobs that have waited long.
+const PROMPTS_MAX: u64 = 200;
 /// The coordinator checks its copy of a record this often.
 const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
@@ -422,6 +424,7 @@ impl Coordinator {
         let since = self.waits_since(&job, record, now);
         // The interval grows while the job runs, because its cluster reports the end.
         let mut next = now + cx.cfg.pace.idle(now.since(since));
+        let prompt_every = now.since(since).scale(1, 2).clamp(PROMPT_EVERY, self.longest_prompt_interval());
         let Some(awake) = self.jobs.get_mut(&job) else { return };
         // Messages can be lost, so the cluster is prompted until the record shows that it has acted.
         let waits = record.state == JobState::Placed || record.cancel.is_some() || record.halted();
@@ -431,11 +434,11 @@ impl Coordinator {
                 // The cluster is about to learn of the placement without a read.
                 awake.prompted_at.get_or_insert(now);
             }
-            if awake.prompted_at.is_none_or(|at| now.since(at) >= PROMPT_EVERY) {
+            if awake.prompted_at.is_none_or(|at| now.since(at) >= prompt_every) {
                 awake.prompted_at = Some(now);
                 cx.prompt(placement.cluster.clone(), record);
             }
-            next = now + PROMPT_EVERY;
+            next = now + prompt_every;
         }
         match record
             .spec
@@ -451,6 +454,11 @@ impl Coordinator {
             self.withdraw_all(cx, job, Some(&placement.cluster));
         }
         self.drive_at(job, next);
+    }
+
+    /// Each prompt costs a read. If thousands of jobs await their start, those reads would slow the starts further.
+    fn longest_prompt_interval(&self) -> Span {
+        PROMPT_EVERY.scale(1 + self.agenda.running_count() / PROMPTS_MAX, 1)
     }
 }
 

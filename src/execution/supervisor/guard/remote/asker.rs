@@ -53,6 +53,7 @@ pub struct Asker {
     pub(in crate::guard) is_visited: bool,
     pub(in crate::guard) has_leader_succeeded: bool,
     pub(in crate::guard) has_pods_on_one_node: bool,
+    pub(in crate::guard) samples_pause: Option<Span>,
     pub(in crate::guard) pause_obstacle: Option<String>,
     pub(in crate::guard) account: Option<Account>,
 }
@@ -77,6 +78,7 @@ impl Asker {
             is_visited: false,
             has_leader_succeeded: false,
             has_pods_on_one_node: false,
+            samples_pause: None,
             pause_obstacle: None,
             account: None,
             time_limit: None,
@@ -254,6 +256,7 @@ impl Asker {
                 is_visited,
                 has_leader_succeeded,
                 has_pods_on_one_node,
+                samples_pause,
             }) = open(&self.secret, From::Peer, &text)
                 && answer.nonce == question.nonce
             {
@@ -262,6 +265,7 @@ impl Asker {
                 self.is_visited |= is_visited;
                 self.has_leader_succeeded |= has_leader_succeeded;
                 self.has_pods_on_one_node |= has_pods_on_one_node;
+                self.samples_pause = samples_pause;
                 return Ok(answer);
             }
         }

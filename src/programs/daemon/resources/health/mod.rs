@@ -305,14 +305,16 @@ impl Monitor {
     async fn watch_samples(&self, core: &CoreHandle) {
         let Some(every) = self.sampling.every else { return };
         let mut hanging: BTreeMap<AttemptKey, JoinHandle<_>> = BTreeMap::new();
+        let mut pause = every;
         loop {
-            tokio::time::sleep(every.to_std()).await;
+            tokio::time::sleep(pause.to_std()).await;
             let running: Vec<AttemptKey> = lock(&self.state)
                 .attempts
                 .iter()
                 .filter(|(_, attempt)| attempt.has_started)
                 .map(|(key, _)| *key)
                 .collect();
+            pause = every.max(starling_backend::line::SAMPLES_SPACING.scale(running.len() as u64, 1));
             hanging.retain(|_, read| !read.is_finished());
             for key in running {
                 let may_read = hanging.len() < HANGING_MAX && !hanging.contains_key(&key);

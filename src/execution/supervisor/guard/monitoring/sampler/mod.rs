@@ -54,6 +54,8 @@ struct Recording {
     /// Whether the job has ever reported metrics, and whether it has since the samples were last published.
     has_reported: bool,
     has_new_reports: bool,
+    /// Until when a busy peer has asked for no regular samples.
+    quiet_until: Instant,
 }
 
 impl Recording {
@@ -115,7 +117,10 @@ impl SampleRecorder {
                 None => drop(write_json_unsynced(&self.dir.file(FILE), &samples)),
                 Some(remote) => {
                     let text = serde_json::to_string(&samples).unwrap_or_default();
-                    Asker::new(self.key, remote.clone(), self.dir.clone()).tell(What::Samples(text));
+                    let mut asker = Asker::new(self.key, remote.clone(), self.dir.clone());
+                    asker.tell(What::Samples(text));
+                    lock(&self.recording).quiet_until =
+                        clock::now() + asker.samples_pause.unwrap_or_default();
                 }
             }
         }
@@ -261,9 +266,10 @@ impl SamplerThread {
                 std::mem::replace(&mut memory_bytes, usage.memory_bytes) == usage.memory_bytes;
             let is_idle =
                 cores == 0.0 && has_same_memory && readings.is_empty() && !recording.has_new_reports;
+            let is_due = now >= recording.quiet_until && (!is_idle || idle_rounds % IDLE_ROUNDS == 0);
             drop(recording);
             self.shared.note_faults(&readings);
-            if !is_idle || idle_rounds % IDLE_ROUNDS == 0 {
+            if is_due || readings.iter().any(|reading| reading.fault.is_some()) {
                 self.shared.publish(false);
             }
             idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
