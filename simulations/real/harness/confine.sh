@@ -66,7 +66,7 @@ start() {
     shift
     # Local peers make cgroups in the unified hierarchy, even where it has no controllers. They must go with the rig.
     for hierarchy in memory unified ${STARLING_RIG_CORES:+cpu} ${STARLING_RIG_TASKS:+pids}; do
-        parent=$(cgroup_of $$ $hierarchy)
+        parent=$(cgroup_of $$ "$hierarchy")
         if [ -w "$parent" ]; then groups+=("$parent/$name"); fi
     done
     # In a session of its own, the sweeper outlives whatever kills the tests.

@@ -53,13 +53,16 @@ pub async fn watch(
             () = stop.cancelled() => return,
             () = reconciler.changed.notified() => continue,
             _ = ticks.tick() => is_round = true,
-            ready = news.readable() => if ready.is_ok() { read(&news, &mut lines) },
+            _ = news.readable() => {}
         }
+        read(&news, &mut lines);
         round += usize::from(is_round);
-        let named: Vec<_> = complete_lines(&mut lines).iter().filter_map(|l| parse_key(l)).collect();
+        let mut keys: Vec<_> = complete_lines(&mut lines).iter().filter_map(|l| parse_key(l)).collect();
         let reconciler = reconciler.clone();
         let looked = task::spawn_blocking(move || {
-            let keys = if is_round { reconciler.keys_to_check(round, CHECKS_MAX) } else { named };
+            if is_round {
+                keys.extend(reconciler.keys_to_check(round, CHECKS_MAX));
+            }
             for key in keys {
                 reconciler.check(key);
             }

@@ -380,7 +380,7 @@ impl Nodes {
             "none of its machines takes jobs; see `starling node list`".to_owned()
         };
         let has_none = closed.len() == positions && self.pools.is_empty();
-        let why = if has_none { Some(why) } else { self.ranks.admit(1).err() };
+        let why = if has_none { Some(why) } else { self.ranks.why_full() };
         let state = ClusterState { closed: why, ..ClusterState::default() };
         let events = vec![
             BackendEvent::NodesRestricted { cordoned: closed.into_iter().collect(), degraded },

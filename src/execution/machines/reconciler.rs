@@ -237,7 +237,7 @@ impl AttemptReconciler {
 
     pub fn command(&self, command: BackendCommand) {
         match command {
-            BackendCommand::Start(start) => self.start(&start),
+            BackendCommand::Start(start) => self.unless_ended(start.key, |state| self.start(state, &start)),
             BackendCommand::Stop { key, notice, reason } => {
                 self.unless_ended(key, |state| self.stop(state, key, Stop { reason, notice }));
             }
@@ -265,26 +265,25 @@ impl AttemptReconciler {
         }
     }
 
-    fn start(&self, start: &StartCommand) {
+    fn start(&self, state: &mut ReconcilerState, start: &StartCommand) {
         let key = start.key;
         let dir = self.dir(start.key);
-        let mut stored = None;
-        self.unless_ended(key, |state| {
-            if !state.attempts.contains_key(&key) {
-                match self.describe(state, start) {
-                    Ok(described) => stored = Some(described),
-                    Err(why) => self.close_unstarted(state, key, Outcome::Refused(why)),
-                }
-            } else if let Ok(Some(started)) = dir.started() {
+        if state.attempts.contains_key(&key) {
+            if let Ok(Some(started)) = dir.started() {
                 self.out.say(BackendEvent::Started { key, at: started.at });
             }
-        });
-        let Some(stored) = stored else { return };
-        // Guards get their answers meanwhile. Commands come one at a time, so nothing else concerns this attempt yet.
+            return;
+        }
+        if let Err(outcome) = state.nodes.ranks.admit(start.shares.len()) {
+            return self.close_unstarted(state, key, outcome);
+        }
+        let stored = match self.describe(state, start) {
+            Ok(stored) => stored,
+            Err(why) => return self.close_unstarted(state, key, Outcome::Refused(why)),
+        };
         let made = private::make(&dir.logs())
             .and_then(|()| self.save(key, &stored))
             .and_then(|()| sync(&self.attempts()));
-        let state = &mut *lock(&self.state);
         if let Err(error) = made {
             return self.close_unstarted(
                 state,
@@ -310,7 +309,6 @@ impl AttemptReconciler {
         {
             return Err("this cluster takes only jobs that opt in".into());
         }
-        state.nodes.ranks.admit(start.shares.len())?;
         let places: Vec<RankPlace> =
             start.shares.iter().map(|share| state.nodes.place(share)).collect::<Result<_, _>>()?;
         super::racks::check(&state.nodes.fleet, &places, &start.spec)?;

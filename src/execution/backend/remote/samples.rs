@@ -51,9 +51,12 @@ pub fn store(attempt: &AttemptDir, rank: u32, node: Option<String>, text: &str) 
 pub fn read(attempt: &AttemptDir) -> Option<Samples> {
     let files = fs::read_dir(attempt.file(FOLDER)).ok()?.flatten().map(|entry| entry.path());
     let finished = files.filter(|file| file.extension().is_some_and(|ending| ending == "json"));
-    let finished = finished.compact_collect::<BTreeSet<_>>();
-    let _held = lock(&FILES);
-    sampling::read(finished)
+    let mut parts = Vec::new();
+    for file in finished.compact_collect::<BTreeSet<_>>() {
+        let _held = lock(&FILES);
+        parts.extend(sampling::read_part(&file));
+    }
+    Samples::combined(parts)
 }
 
 #[cfg(test)]

@@ -37,17 +37,18 @@ impl Sampling {
     }
 }
 
-/// Combines what an attempt's guards have left in these files. A job may be able to write them, so a file that breaks a
-/// limit is left out.
+/// Combines what an attempt's guards have left in these files.
 pub fn read(files: impl IntoIterator<Item = PathBuf>) -> Option<Samples> {
-    let is_plain = |file: &Path| {
-        if let Some(folder) = file.parent() {
-            starling_os::nfs::refresh(folder);
-        }
-        file.symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= LINE_BYTES_MAX as u64)
-    };
-    let parts = files.into_iter().filter(|file| is_plain(file)).filter_map(|file| read_json(&file).ok());
-    Samples::combined(parts.filter(Samples::is_sound).collect())
+    Samples::combined(files.into_iter().filter_map(|file| read_part(&file)).collect())
+}
+
+/// One guard's samples. A job may be able to write the file, so one that breaks a limit is left out.
+pub fn read_part(file: &Path) -> Option<Samples> {
+    if let Some(folder) = file.parent() {
+        starling_os::nfs::refresh(folder);
+    }
+    file.symlink_metadata().ok().filter(|meta| meta.is_file() && meta.len() <= LINE_BYTES_MAX as u64)?;
+    read_json(file).ok().filter(Samples::is_sound)
 }
 
 #[cfg(test)]

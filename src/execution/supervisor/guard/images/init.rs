@@ -67,6 +67,8 @@ fn run(command: &str) -> io::Result<u8> {
     if std::env::var_os(view::PLAN_VARIABLE).is_none() {
         crate::program::adjust(&mut job, true);
     }
+    // The runtime's own init may be the container's first process. Orphans must still be found for a notice.
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let child = job.spawn();
     let child = Pid::from_child(&child.map_err(|error| io::Error::other(format!("{program}: {error}")))?);
     let mut status = None;
