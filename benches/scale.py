@@ -51,7 +51,7 @@ class Bench:
             await asyncio.sleep(every)
 
     def ready(self, peer: str) -> int:
-        return sum(node["state"] == "ready" and not node.get("why") for node in ask(peer, "/v1/nodes")["nodes"])
+        return sum(node["state"] == "ready" and node["cluster"] == peer for node in ask(peer, "/v1/nodes")["nodes"])
 
     async def join(self, peer: str, count: int) -> None:
         join = (await asyncio.to_thread(ask, peer, "/v1/nodes/tokens", {"ttl_ms": 3_600_000, "uses": count}))["join"]

@@ -185,7 +185,8 @@ class Rank:
 
     def samples_answered(self) -> None:
         with suppress(OSError):
-            if sealed := self.sampler and self.sampler.recv(4096):
+            # The peer's wake-ups are empty lines of JSON, which a real sampler skips too.
+            if sealed := self.sampler and self.sampler.recv(4096).replace(b"{}\n", b""):
                 self.world.samples += 1
                 pause = json.loads(json.loads(sealed)["body"]).get("samples_pause", 0)
                 self.quiet_until = time.monotonic() + pause / 1e6
