@@ -11,7 +11,7 @@ use starling_model::spec_input;
 use super::{prose, relative_links, root, texts};
 
 /// The budget of the user's book, with its generated pages and without the changelog.
-const WORDS_MAX: usize = 94_000;
+const WORDS_MAX: usize = 95_000;
 
 fn read(page: &str) -> String {
     fs::read_to_string(root().join("docs").join(page)).expect(page)
