@@ -117,6 +117,16 @@ impl JobRecord {
         self.files.checkpointing.newest.is_some_and(|id| id.epoch == epoch)
     }
 
+    /// Whether a pause may be why the last attempt has saved nothing. A site's clock runs on during a pause, in which
+    /// the job can neither work nor save on a signal. A job that never saves is not excused twice in a row.
+    fn pause_excuses(&self, last: &AttemptSummary) -> bool {
+        let was_excused = self.attempts.iter().rev().skip(1).any(|earlier| {
+            earlier.outcome.as_ref().and_then(Outcome::stop_cause) == Some(StopCause::SiteLimit)
+                && self.files.checkpointing.newest.is_none_or(|id| id.epoch < earlier.epoch)
+        });
+        Disturbance::paused_time(last.note.as_deref()) > Span::ZERO && !was_excused
+    }
+
     /// Whether the last attempt started from what came before a suspect snapshot, and has saved nothing.
     fn is_falling_back(&self, state: &Continuation) -> bool {
         let Some((suspect, newest)) = state.suspect.zip(self.files.checkpointing.newest) else {
@@ -203,12 +213,14 @@ impl JobRecord {
                 let total = if self.spec.options().continue_at_limit { None } else { self.spec.max_runtime };
                 state.spent = total.map(|_| spent);
                 self.reason = format!("reached the {limit} at {cluster}");
-                if !progress {
+                if !progress && !self.pause_excuses(attempt) {
                     self.finish(JobState::Failed, format!("{}{NO_PROGRESS}", self.reason), at);
                 } else if total.is_some_and(|total| spent >= total) {
                     self.settle(Outcome::TimedOut, cluster.as_str(), at);
-                } else {
+                } else if progress {
                     self.reason.push_str("; continues from its checkpoint");
+                } else {
+                    self.reason.push_str("; runs again, because a pause may have kept it from saving");
                 }
             } else if *outcome == Outcome::TimedOut && progress {
                 self.reason = format!("reached its time limit at {cluster}; continues from its checkpoint");

@@ -9,6 +9,7 @@ use crate::files::Taken;
 use crate::files::holders::Plan;
 use crate::mesh::feature::Feature;
 use crate::record::Change;
+use crate::record::attempts::disturbance::Disturbance;
 use crate::record::dependency::DependencyStatus;
 use crate::record::extension::Amendment;
 use crate::record::files::{AssessedSnapshot, Assessment, CheckpointChange, FilesChange, Snapshot};
@@ -193,6 +194,30 @@ fn a_job_outlasts_a_sites_limit_while_it_makes_progress_and_has_run_time_left() 
     let endless = submit(1, spec("checkpoint: auto, max_runtime: 100s, on_time_limit: continue"));
     let record = limited(&limited(&endless, &[2]), &[4]);
     assert_eq!((record.state, record.runtime_left()), (JobState::Pending, Some(Span::secs(100))));
+}
+
+#[test]
+fn a_job_that_a_pause_kept_from_saving_before_a_sites_limit_runs_once_more() {
+    let limit = Outcome::Stopped(StopCause::SiteLimit.sentence("of 1m"));
+    let paused = |record: &JobRecord| {
+        let epoch = record.epoch.next();
+        let at = WallTime(9);
+        let (contact, contact_homes) = Default::default();
+        let placement =
+            Placement { cluster: home().peer, contact, incarnation: 1, series: 1, contact_homes, at };
+        let note = Some(Disturbance::Paused { total: Span::secs(20), resumed: 0 }.to_string());
+        let close =
+            Change::Close { epoch, outcome: limit.clone(), started_at: Some(at), at, note, nodes: None };
+        let record = record.apply(&Change::Place { placement, epoch }).unwrap().apply(&close).unwrap();
+        let record = record.apply(&CheckpointChange::Saved { epoch, note: None }.into()).unwrap();
+        let outputs = Change::Files(FilesChange::AddOutputs { epoch, tree: None, note: None });
+        if record.files.collecting.is_some() { record.apply(&outputs).unwrap() } else { record }
+    };
+    let record = paused(&attempt(&submit(1, spec("checkpoint: auto")), limit.clone(), &[2]));
+    assert_eq!(next(&record), (JobState::Pending, 0, tree(2)));
+    assert!(record.reason.ends_with("because a pause may have kept it from saving"), "{}", record.reason);
+    assert_eq!(paused(&record).state, JobState::Failed);
+    assert_eq!(paused(&attempt(&record, limit.clone(), &[4])).state, JobState::Pending);
 }
 
 #[test]
