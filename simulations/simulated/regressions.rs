@@ -183,3 +183,10 @@ fn another_tenants_allocation_may_start_while_its_peer_is_down() {
     let forms = Mix::draw_up_to(7_312_874, Form::Caps).forms();
     holds(&run(7_312_874, &super::Fixed::only(forms)));
 }
+
+#[test]
+fn an_array_may_fail_because_one_of_its_jobs_saved_nothing_before_its_sites_limit() {
+    for seed in [7_421_857, 7_422_835] {
+        holds(&run(seed, &super::Fixed::only(Mix::draw_up_to(seed, Form::Caps).forms())));
+    }
+}

@@ -90,7 +90,7 @@ impl World {
         self.note_use(Form::Later, !options.after_each.is_empty());
     }
 
-    fn runs_of(&self, job: JobId) -> impl Iterator<Item = &Execution> {
+    pub(super) fn runs_of(&self, job: JobId) -> impl Iterator<Item = &Execution> {
         self.ledger.iter().filter(move |run| run.submitted() == job)
     }
 

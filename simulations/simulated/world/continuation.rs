@@ -122,15 +122,24 @@ impl World {
         let arrays = spec.options().after_each;
         let depends = spec.after.iter().any(unmet)
             || arrays.into_iter().any(|birth| unmet(&After { birth, on: On::Ok }))
-            || (spec.array.is_some() && self.array_finished(job) && self.result_in_doubt(job));
+            || (spec.array.is_some() && self.array_finished(job) && self.result_in_doubt(job))
+            || (spec.array.is_some() && self.runs_of(job).any(|run| self.has_failed_at_limit(run.job)));
         let Some(record) = record else { return depends || self.continuations.timed_out.contains(&job) };
-        let is_limit =
-            |end: &Outcome| *end == Outcome::TimedOut || end.stop_cause() == Some(StopCause::SiteLimit);
-        match record.attempts.last() {
-            None => depends,
-            Some(last) => {
-                last.outcome.as_ref().is_some_and(is_limit) && record.last_to_save() < Some(last.epoch)
-            }
-        }
+        if record.attempts.is_empty() { depends } else { saved_nothing_before_limit(record) }
     }
+
+    /// Whether a job, which may be forgotten by now, has failed for lack of a new checkpoint at a time limit.
+    fn has_failed_at_limit(&self, job: JobId) -> bool {
+        let has_failed =
+            |record: &JobRecord| record.state == JobState::Failed && saved_nothing_before_limit(record);
+        self.continuations.timed_out.contains(&job) && self.newest(&job).is_none_or(has_failed)
+    }
+}
+
+fn saved_nothing_before_limit(record: &JobRecord) -> bool {
+    let is_limit =
+        |end: &Outcome| *end == Outcome::TimedOut || end.stop_cause() == Some(StopCause::SiteLimit);
+    record.attempts.last().is_some_and(|last| {
+        last.outcome.as_ref().is_some_and(is_limit) && record.last_to_save() < Some(last.epoch)
+    })
 }
