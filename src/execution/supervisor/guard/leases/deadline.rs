@@ -3,6 +3,9 @@
 
 use starling_base::{Instant, Span};
 
+/// The least time for a pause, unless the grace period is very short.
+const PAUSE_TAKES: Span = Span::secs(2);
+
 /// The end of an attempt's lease, and the times of the notice, the pause and the kill before it. Renewals only ever
 /// move it forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,13 +19,15 @@ pub struct Deadline {
     /// The time from which the grace period counts instead, while the attempt has an extension (a longer grace period,
     /// for times when its peer is absent).
     extended_from: Instant,
+    /// The time that a pause may need.
+    pause_takes: Span,
 }
 
 impl Deadline {
     /// Starts from a confirmed renewal. Before its kill, the job gets `notice` or a quarter of the grace period,
     /// whichever is more, but at most half of the grace period.
     pub fn new(grace: Span, notice: Span, renewed_at: Instant) -> Self {
-        Self { grace, notice, renewed_at, extended_from: renewed_at }
+        Self { grace, notice, renewed_at, extended_from: renewed_at, pause_takes: PAUSE_TAKES }
     }
 
     /// Notes a confirmed renewal. One from the future must come from another clock, and is ignored.
@@ -60,9 +65,14 @@ impl Deadline {
         self.end() - margin.scale(1, 4).max(Span::millis(100)).min(margin)
     }
 
-    /// The time when a pause begins. That is the time of the kill, or earlier if the grace period is very short.
+    /// Leaves a pause this much time, up to a quarter of the grace period.
+    pub fn allow_for_pause(&mut self, takes: Span) {
+        self.pause_takes = takes.max(PAUSE_TAKES);
+    }
+
+    /// The time when a pause begins. That is the time of the kill, or earlier if the pause needs more time.
     pub fn pause_at(&self) -> Instant {
-        self.kill_at().min(self.paused_by() - self.grace.scale(1, 4).min(Span::secs(2)))
+        self.kill_at().min(self.paused_by() - self.grace.scale(1, 4).min(self.pause_takes))
     }
 
     /// Whether there is enough time before a pause to learn of another renewal.
@@ -123,6 +133,16 @@ mod tests {
                 assert!(grace == 0 || d.kill_at() < d.end(), "strictly before: {grace}");
                 assert!(d.end().since(d.notice_at()).0 <= (grace / 2).max(100_000), "{grace} {notice}");
             }
+        }
+    }
+
+    #[test]
+    fn a_slow_pause_begins_earlier_and_has_the_same_end() {
+        let mut d = Deadline::new(Span::secs(45), Span::ZERO, T(0));
+        for (takes, begins) in [(0, 40_500), (3, 40_500), (9, 34_875), (900, 32_625), (1, 40_500)] {
+            d.allow_for_pause(Span::secs(takes));
+            assert_eq!([d.pause_at(), d.paused_by()], [begins, 43_875].map(|ms| T(0) + Span::millis(ms)));
+            assert!(d.is_nearly_over(d.pause_at()));
         }
     }
 

@@ -5,6 +5,7 @@
 //! if nothing else has acted in time. `absence` moves the deadline while an extended grace period holds.
 
 pub(super) mod absence;
+mod crowd;
 pub(super) mod deadline;
 pub(super) mod lease_pause;
 pub mod node_probe;

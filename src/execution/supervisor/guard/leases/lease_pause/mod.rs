@@ -20,6 +20,7 @@ use starling_os::processes::ProcessId;
 
 use self::freezer::Freezer;
 use self::thread::{LeasePauseState, PauseControl};
+use super::crowd;
 use super::watchdog::Watchdog;
 use crate::attempts::folder::{UNPAUSABLE_FILE, write_json_unsynced};
 use crate::guard::remote::What;
@@ -45,6 +46,8 @@ pub(crate) struct LeasePause {
     /// The last time when the lease was so old that another node of the gang may have been paused.
     nearly_at: Option<Instant>,
     has_reported_obstacle: bool,
+    /// When the time that a pause needs may be estimated again.
+    estimate_at: Instant,
     /// The number of times that the job has resumed, and the time of the last.
     resumed: (u32, Option<Instant>),
 }
@@ -174,6 +177,14 @@ impl Guard {
             watchdog.handle().kill_at(deadline.kill_at());
             return;
         };
+        let now = clock::now();
+        if deadline.is_overdue(now)
+            && now >= self.lease_pause.estimate_at
+            && lock(&shared.state).since.is_none()
+        {
+            self.lease_pause.estimate_at = now + deadline.poll_interval();
+            deadline.allow_for_pause(crowd::time_for_pauses());
+        }
         let mut state = lock(&shared.state);
         if state.since.is_some() {
             // During the pause, the peer may have declared this node lost. So an extended grace period now counts only
@@ -183,6 +194,9 @@ impl Guard {
                 deadline.extend(extended, at);
             }
         } else {
+            if deadline.pause_at() < state.deadline.pause_at() {
+                shared.nudge();
+            }
             state.deadline = *deadline;
             shared.watchdog.kill_at(deadline.paused_by());
         }
