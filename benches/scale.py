@@ -114,7 +114,7 @@ class Bench:
             self.note(f"{name}_page_ms", await asyncio.to_thread(page_ms, path))
 
     async def restart(self) -> None:
-        began, starts, pauses = time.monotonic(), self.world.starts, self.world.pauses
+        began, starts = time.monotonic(), self.world.starts
         await asyncio.to_thread(self.clusters[PEER].reboot_peer, 0)
         [job] = await asyncio.to_thread(submit, PEER, JOB, 1)
 
@@ -123,7 +123,6 @@ class Bench:
 
         await self.until("all leases are renewed, and a new job runs", is_served)
         self.note("restart_s", time.monotonic() - began)
-        self.note("restart_paused_jobs", self.world.pauses - pauses)
         self.note("restart_restarted_jobs", self.world.starts - starts - 1)
         self.note("peer_peak_mb", megabytes(self.clusters[PEER].peer, "VmHWM"))
 
@@ -149,9 +148,10 @@ class Bench:
         self.note("failover_last_s", time.monotonic() - began)
 
     async def run(self) -> dict[str, float]:
-        await self.start()
-        for stage in self.args.only:
+        for stage in ["start", *self.args.only]:
+            pauses = self.world.pauses
             await getattr(self, stage)()
+            self.note(f"{stage}_paused_jobs", self.world.pauses - pauses)
         if self.world.faults:
             raise RuntimeError(f"these faults were seen: {self.world.faults[:10]}")
         return self.figures | {"pauses": self.world.pauses}

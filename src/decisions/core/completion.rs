@@ -50,6 +50,8 @@ pub enum Purpose {
     Unsettled(JobId),
     /// The coordinator releases a job from a placement whose lease has expired.
     Free(JobId),
+    /// The note in a job's record that its attempt is paused.
+    NotePause(JobId),
     /// The coordinator reads another cluster's lease.
     Observe(ContactId),
     /// A lease term is revoked on behalf of this job, or of a quota record.
@@ -157,6 +159,10 @@ impl Peer {
             Purpose::Place(job) => self.on_placed(job, result),
             Purpose::CheckCopy => self.with(|_, cx| on_copy_read(cx, result)),
             Purpose::Unsettled(job) => self.with(|_, cx| on_unsettled_read(cx, job, result)),
+            Purpose::NotePause(job) => self.with(|parts, cx| {
+                parts.coordinator.end_expiry_write(cx, job);
+                on_copy_read(cx, result);
+            }),
             Purpose::Free(job) => self.with(|parts, cx| parts.coordinator.on_freed(cx, job, result)),
             Purpose::Observe(id) => self.with(|parts, cx| parts.coordinator.on_lease_read(cx, id, result)),
             Purpose::Revoke(lease, job) => {

@@ -147,6 +147,8 @@ pub(crate) struct Executor {
     owed_limits: BTreeMap<AttemptKey, attempts::time_limits::OwedLimit>,
     /// The jobs whose records are being read.
     reading: BTreeSet<JobId>,
+    /// The attempts that are moving to a new lease, while others wait for them to finish.
+    rebind_batch: BTreeSet<AttemptKey>,
     /// Whether the backend has said which attempts run. Until then, all of them seem to be starting.
     has_adopted: bool,
     /// Running attempts that this disk has no row for. Until they stop, the free capacity is unknown and their records

@@ -1,14 +1,17 @@
 //! Moves running attempts to the cluster's newest lease record or lease term ("incarnation").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{ContactId, Span};
 use starling_model::record::Change;
 use starling_protocol::api::{AttemptKey, BackendCommand};
 
 use super::attempt::{Attempt, NextBinding, Phase};
-use crate::executor::{Context, Executor, Gates, Purpose};
+use crate::executor::{Context, Effect, Executor, Gates, Purpose};
 use crate::register::proposer::{OpResult, Task};
+
+/// How many attempts begin to move at once. The next ones follow when these have moved, or with the next renewal.
+const BATCH: usize = 512;
 
 impl Executor {
     /// Moves open attempts to the newest lease and term, each by a compare-and-swap on its job's record. That ends
@@ -35,7 +38,12 @@ impl Executor {
                 && gates.leases.deadline_base(a.row.binding) <= renewed
         };
         let mut fits = BTreeMap::new();
+        let mut batch = BTreeSet::new();
         for key in self.attempts_where(due) {
+            if batch.len() == BATCH {
+                self.rebind_batch = batch;
+                return;
+            }
             let Some(attempt) = self.attempts.get(&key) else { continue };
             let tenant = &attempt.row.spec.tenant;
             let quota = &*gates.quota;
@@ -54,6 +62,7 @@ impl Executor {
             attempt.row.moving_to = Some(NextBinding { to, series, homes: homes.clone() });
             self.save(cx, key);
             self.propose_rebind(cx, key);
+            batch.insert(key);
         }
     }
 
@@ -69,6 +78,9 @@ impl Executor {
     }
 
     pub fn rebound(&mut self, cx: &mut Context, key: AttemptKey, to: (ContactId, u64), result: OpResult) {
+        if self.rebind_batch.remove(&key) && self.rebind_batch.is_empty() {
+            cx.effects.push(Effect::Rebind);
+        }
         let Some(attempt) = self.attempts.get_mut(&key) else { return };
         attempt.rebinding = false;
         match result {

@@ -5,6 +5,8 @@
 //! renewal of its lease term ("incarnation"). It does not matter which peer revoked the lease: many job coordinators
 //! wait for the same cluster, and only one of them can be first.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use starling_base::Leeway;
 use starling_model::mesh::regions;
 use starling_model::record::Renewal;
@@ -25,6 +27,44 @@ const SIGHTINGS_MAX: usize = 3 * SIGHTINGS_PER_TERM;
 const ENDS_MAX: usize = 16;
 /// The time between reconciliation passes over a job while a read or a revocation is under way.
 const ASK_AGAIN: Span = Span::secs(1);
+
+/// The most records in which a coordinator notes an expiry at once.
+const WRITES_MAX: usize = 256;
+
+/// Takes the writes that follow an expiry in turns. Thousands at once would time out, and then all be repeated.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryWrites {
+    under_way: BTreeSet<JobId>,
+    /// The jobs that wait for a turn, the first to come in front. `listed` has the same jobs.
+    waiting: VecDeque<JobId>,
+    listed: BTreeSet<JobId>,
+}
+
+impl ExpiryWrites {
+    /// Whether the record may be written now. Otherwise its job is woken when another write has ended. That is only a
+    /// hint, so the caller must schedule a look too.
+    pub(super) fn begin(&mut self, cx: &Context, record: &JobRecord) -> bool {
+        // Such a write can only time out, so it must not keep the others waiting.
+        if cx.members().majority_lost(record.homes()) {
+            return true;
+        }
+        let job = record.id();
+        if self.under_way.len() < WRITES_MAX {
+            self.under_way.insert(job);
+            return true;
+        }
+        if self.listed.insert(job) {
+            self.waiting.push_back(job);
+        }
+        false
+    }
+
+    /// Ends a write, and returns the job whose turn it is.
+    fn end(&mut self, job: JobId) -> Option<JobId> {
+        self.under_way.remove(&job);
+        self.waiting.pop_front().inspect(|next| _ = self.listed.remove(next))
+    }
+}
 
 /// What an observer has seen of one lease record.
 #[derive(Debug, Clone)]
@@ -139,6 +179,9 @@ impl Coordinator {
             if let Some(next) = self.keep_paused(cx, job, record, grace) {
                 return next;
             }
+            if !self.expiry_writes.begin(cx, record) {
+                return ExpiryStep::LookAt(now + cx.cfg.renew_every);
+            }
             self.jobs.entry(job).and_modify(|awake| awake.freeing = true);
             let Placement { contact, incarnation, .. } = *placement;
             let change = Change::Free { epoch: record.epoch, contact, incarnation, at: cx.now.wall };
@@ -151,7 +194,16 @@ impl Coordinator {
         ExpiryStep::LookAt(now + Span::secs(1))
     }
 
+    /// Passes the turn of a write that has ended on to a job that waits for one.
+    pub fn end_expiry_write(&mut self, cx: &Context, job: JobId) {
+        if let Some(next) = self.expiry_writes.end(job) {
+            // The look comes before that of the job that has just had its turn.
+            self.drive_at(next, cx.now.mono - Span(1));
+        }
+    }
+
     pub fn on_freed(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
+        self.end_expiry_write(cx, job);
         self.jobs.entry(job).and_modify(|awake| awake.freeing = false);
         if let OpResult::Value { value: Value::Job(record), refused: Some(_) } = &result
             && grace::awaited(record).is_some()

@@ -32,6 +32,7 @@ mod primary_request;
 mod relocation;
 mod renter;
 mod requests;
+mod restarts;
 mod similar;
 mod start_time;
 mod state;
@@ -153,6 +154,7 @@ impl Coordinator {
             job = next;
         }
         self.drive(cx, quota, gatherings, job);
+        self.pass_unwanted_restart_turn(job, cx.now.mono);
         true
     }
 
@@ -342,6 +344,9 @@ impl Coordinator {
         }
         if self.take_best_offer(cx, job, record) {
             return self.drive_at(job, now + REQUEST_EVERY);
+        }
+        if self.awaits_restart_turn(cx, quota, job, record) {
+            return;
         }
         let wanted = match &record.moving {
             // The target has just refused, and is asked again later.

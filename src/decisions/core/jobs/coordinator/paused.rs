@@ -122,15 +122,21 @@ impl Coordinator {
         let lease = member.and_then(|member| member.report.as_ref()?.contact.as_ref());
         let renews_again = self.lease_age(placement, now) < grace
             && lease.is_some_and(|l| l.contact == placement.contact && l.incarnation > placement.incarnation);
+        // Each look may prompt the cluster.
+        let later = now + cx.cfg.renew_every.max(self.longest_prompt_interval());
         let expired_lease = self.jobs.get_mut(&job)?.expired_lease.as_mut()?;
         let note = Amendment::NotePause(record.epoch, (placement.contact, placement.incarnation));
         if record.is_amended(&note) {
             // A move overwrites the pause's reason text, which is all that older peers read, so it is rewritten at
             // once.
             expired_lease.noted_at = None;
-        } else if expired_lease.noted_at.is_none_or(|at| now.since(at) >= READ_EVERY) {
-            expired_lease.noted_at = Some(now);
-            cx.propose_in_order(&record.birth, Task::Amend(note), Purpose::CheckCopy);
+        } else {
+            let is_due = expired_lease.noted_at.is_none_or(|at| now.since(at) >= READ_EVERY);
+            if is_due && self.expiry_writes.begin(cx, record) {
+                expired_lease.noted_at = Some(now);
+                cx.propose_in_order(&record.birth, Task::Amend(note), Purpose::NotePause(job));
+            }
+            self.agenda.look_at(job, now + cx.cfg.renew_every);
         }
         let is_back = member.is_some_and(|member| member.liveness == Liveness::Alive);
         expired_lease.back_since = is_back.then(|| expired_lease.back_since.unwrap_or(now));
@@ -143,7 +149,6 @@ impl Coordinator {
         let patience = if record.moving.is_some() { Span::ZERO } else { expired_lease.patience };
         let due =
             expired_lease.back_since.map_or(now, |at| at + to_rebind).max(expired_lease.since + patience);
-        let later = now + cx.cfg.renew_every;
         expired_lease.seeks_for = None;
         if now < due {
             return Some(ExpiryStep::LookAt(due.min(later)));

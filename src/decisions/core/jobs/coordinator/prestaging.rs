@@ -62,7 +62,7 @@ impl Coordinator {
         if let Some((_, due)) = before.as_ref().filter(|(_, due)| *due > now) {
             return self.drive_at(job, *due);
         }
-        if message_for(cx.view, record).is_none() {
+        if self.restarts.behind(&job).is_some() || message_for(cx.view, record).is_none() {
             return;
         }
         self.drive_at(job, now + REPEAT_EVERY);

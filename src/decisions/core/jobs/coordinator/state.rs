@@ -21,8 +21,8 @@ use super::agenda::Agenda;
 use super::agreement::DigestAgreement;
 use super::arrays::Arrays;
 use super::groups::{Gangs, turns::Turns};
-use super::lease_expiry::ObservedLease;
-use super::lines::{HEAD, HEAD_WITH_OLDER_CLUSTER, WaitingLines};
+use super::lease_expiry::{ExpiryWrites, ObservedLease};
+use super::lines::{DormantPosition, HEAD, HEAD_WITH_OLDER_CLUSTER, WaitingLines};
 use super::requests::{Offer, SentRequest};
 use super::similar::{Families, LineChoice};
 use super::strikes::Strikes;
@@ -57,6 +57,7 @@ pub(crate) struct AwakeJob {
     pub(super) freeing: bool,
     pub(super) progress: super::paused::UnsavedWork,
     pub(super) expired_lease: Option<Box<super::paused::ExpiredLease>>,
+    pub(super) restart_turn: super::restarts::RestartTurn,
 
     // Moving between clusters, and queueing behind other jobs.
     /// The last attempt that its cluster has told to stop.
@@ -129,6 +130,8 @@ pub(crate) struct Coordinator {
     pub(crate) jobs: BTreeMap<JobId, Box<AwakeJob>>,
     pub(crate) agenda: Agenda,
     pub(crate) lines: WaitingLines,
+    /// The turns in which jobs that have run before ask for capacity.
+    pub(super) restarts: WaitingLines,
     pub(super) families: Families,
     /// The choice of lines for each cohort (a set of alike jobs). The cache is cleared whenever one of its inputs
     /// changes.
@@ -145,6 +148,7 @@ pub(crate) struct Coordinator {
     has_older_cluster: bool,
     /// The renewals that were seen of each cluster's lease.
     pub(super) observed: BTreeMap<ContactId, ObservedLease>,
+    pub(super) expiry_writes: ExpiryWrites,
     /// Clusters that refuse or lose what they are given.
     pub(super) strikes: BTreeMap<PeerName, Strikes>,
 }
@@ -167,6 +171,7 @@ impl Coordinator {
             jobs: BTreeMap::new(),
             agenda,
             lines: WaitingLines::default(),
+            restarts: WaitingLines::default(),
             families: Families::default(),
             cohorts: BTreeMap::new(),
             deferrals: Deferrals::default(),
@@ -175,6 +180,7 @@ impl Coordinator {
             followers: 0,
             has_older_cluster: false,
             observed: BTreeMap::new(),
+            expiry_writes: ExpiryWrites::default(),
             strikes: BTreeMap::new(),
         }
     }
@@ -290,7 +296,12 @@ impl Coordinator {
 
     /// Returns the job whose requests represent this one: itself, or the last awake job of its line if it is dormant.
     pub(super) fn representative(&self, job: &JobId) -> JobId {
-        self.lines.behind(job).map_or(*job, |behind| behind.tail)
+        self.behind(job).map_or(*job, |behind| behind.tail)
+    }
+
+    /// A job's position, if it leaves the asking to equal jobs in front of it.
+    pub(super) fn behind(&self, job: &JobId) -> Option<DormantPosition> {
+        self.lines.behind(job).or_else(|| self.restarts.behind(job))
     }
 
     /// When this peer first saw this version of a job's record.

@@ -129,7 +129,7 @@ impl Coordinator {
                         .or_else(|| moving(record, &clusters))
                         .unwrap_or_else(|| summarize(&clusters)),
                 };
-                let behind = if for_capacity { self.lines.behind(&record.id()) } else { None };
+                let behind = if for_capacity { self.behind(&record.id()) } else { None };
                 let why = match behind {
                     Some(behind) => {
                         let is_shared =
@@ -172,7 +172,7 @@ impl Coordinator {
     /// Adds to the rows of `why` what the clusters said to this coordinator's requests.
     fn note_answers(&self, cx: &Context, record: &JobRecord, clusters: &mut [Candidate]) {
         let none = BTreeMap::new();
-        let behind = self.lines.behind(&record.id());
+        let behind = self.behind(&record.id());
         let representative = self.representative(&record.id());
         let requests = self.requests(&representative).unwrap_or(&none);
         for row in clusters {

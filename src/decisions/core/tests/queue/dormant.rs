@@ -1,5 +1,6 @@
 //! Tests long queues, in which most jobs are dormant: what they cost, and that they still start in the right order.
 
+use starling_model::record::leases::pause;
 use starling_model::spec::after::{After, On};
 
 use super::*;
@@ -207,6 +208,48 @@ fn the_death_of_a_peer_is_worked_off_in_slices_and_its_jobs_keep_their_order() {
     mesh.run(Span::secs(25));
     assert_eq!(queued(&mesh, "a").0 as usize, count);
     assert!(mesh.step_work <= STEP_WORK_MAX, "a step did {} units of work", mesh.step_work);
+}
+
+#[test]
+fn the_jobs_of_a_lost_cluster_take_turns_to_ask_and_hide_no_other_job() {
+    let mut mesh = three(702);
+    let full = ["a", "b"].map(|peer| mesh.place(peer, job(702, 100)));
+    let mut jobs = Vec::new();
+    for (gpus, count) in [(1, 700), (2, 1)] {
+        let mut spec = job(gpus, 50);
+        spec.resources.cpus = MilliCpu(10);
+        spec.on_lost_contact.grace = Some(Span::secs(5));
+        jobs.extend(submit_many(&mut mesh, &spec, count));
+    }
+    mesh.run(Span::secs(5));
+    assert_eq!(mesh.running("c"), 701);
+    mesh.dead.insert(name("c"));
+    mesh.run(Span::secs(20));
+    // Each of two coordinators asks for 256 of the small jobs, and one for the larger job.
+    assert_eq!(queued(&mesh, "a"), (513, 514));
+    mesh.finish(full[0]);
+    mesh.run(Span::secs(5));
+    assert_eq!(mesh.running("a"), jobs.len());
+}
+
+#[test]
+fn more_jobs_than_are_written_at_once_are_all_noted_as_paused_and_all_go_on() {
+    let mut mesh = three(600);
+    for peer in ["a", "b"] {
+        mesh.place(peer, job(600, 100));
+    }
+    let mut spec = job(1, 50);
+    spec.on_lost_contact.grace = Some(Span::secs(5));
+    pause::set_limit(&mut spec, Span::secs(3_600));
+    let jobs = submit_many(&mut mesh, &spec, 600);
+    let paused = |mesh: &mut Mesh| jobs.iter().filter(|job| pause::is_paused(&mesh.get("a", **job))).count();
+    mesh.run(Span::secs(5));
+    mesh.dead.insert(name("c"));
+    mesh.run(Span::secs(15));
+    assert_eq!(paused(&mut mesh), 600);
+    mesh.dead.clear();
+    mesh.run(Span::secs(5));
+    assert_eq!((paused(&mut mesh), mesh.running("c"), mesh.stops.len()), (0, 600, 0));
 }
 
 #[test]
