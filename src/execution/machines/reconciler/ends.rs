@@ -111,7 +111,7 @@ impl AttemptReconciler {
             self.note(
                 key,
                 attempt,
-                Some(&"its program has succeeded, but its node's agent was away at that time".into()),
+                Some(&"its program has succeeded, but the peer had no contact with its node's agent at that time".into()),
             );
         }
         let is_late = now.since(*attempt.closing_since.get_or_insert(now)) >= LOGS_WITHIN;

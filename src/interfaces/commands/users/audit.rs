@@ -105,14 +105,18 @@ fn verdict_text(verdict: &Verdict) -> String {
         Some((seq, hash)) => format!("the newest is entry {seq}, with hash {hash}"),
         None => "the log is empty".into(),
     };
+    let (entries, are) = match verdict.entries {
+        1 => ("1 entry".to_owned(), "is"),
+        count => (format!("{count} entries"), "are"),
+    };
     match &verdict.broken {
         None if verdict.first > 1 => {
             format!(
-                "{} entries are intact, starting at entry {} (older ones were deleted, or are in object storage); {head}\n",
-                verdict.entries, verdict.first
+                "{entries} {are} intact, starting at entry {} (older ones were deleted, or are in object storage); {head}\n",
+                verdict.first
             )
         }
-        None => format!("{} entries are intact; {head}\n", verdict.entries),
-        Some(why) => format!("BROKEN at {why}; {} entries before it are intact\n", verdict.entries),
+        None => format!("{entries} {are} intact; {head}\n"),
+        Some(why) => format!("BROKEN at {why}; {entries} before it {are} intact\n"),
     }
 }

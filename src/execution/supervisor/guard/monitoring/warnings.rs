@@ -76,7 +76,8 @@ impl Guard {
             return None;
         } else if let Some(share) = share(&self.spec) {
             let note = "no checkpoint was restored, so this attempt starts from the beginning";
-            let advice = ". If the job saves to a folder of its own, name that folder in `checkpoint`.";
+            let advice =
+                ". None had been stored yet, or the job saves outside the folder that `checkpoint` names.";
             return share.spool.began_empty().then(|| (note.into(), advice));
         }
         let Some(path) = self.spec.variable("CHECKPOINT_PATH") else {
