@@ -34,6 +34,9 @@ const FRESH: Span = Span::secs(20);
 const PAUSE_MAX: Span = Span::secs(30);
 /// The most pods whose output is followed at once. The output of others is read later.
 const FOLLOWED_AT_ONCE: usize = 256;
+/// The most attempts whose objects are made at once. Each takes several calls, which are paced. Without this limit, no
+/// job of a burst would start before all had made their first call, and a stop would wait behind all of them.
+const MADE_AT_ONCE: usize = 8;
 
 pub(crate) type PodRow = (Load, Option<PodView>);
 
@@ -51,6 +54,7 @@ pub(crate) struct BackgroundLoops {
     pub(crate) scope: Arc<super::scope::Scope>,
     jobs: Arc<Mirror<Job>>,
     follows: Arc<Semaphore>,
+    makes: Arc<Semaphore>,
     /// The attempts whose objects are being removed, and whether that was requested again during the current try.
     pub(crate) removing: Arc<Mutex<BTreeMap<AttemptKey, bool>>>,
 }
@@ -75,6 +79,7 @@ impl BackgroundLoops {
             scope: Arc::default(),
             jobs: Arc::default(),
             follows: Arc::new(Semaphore::new(FOLLOWED_AT_ONCE)),
+            makes: Arc::new(Semaphore::new(MADE_AT_ONCE)),
             removing: Arc::default(),
         }
     }
@@ -182,6 +187,7 @@ impl BackgroundLoops {
         let reconciler = self.reconciler.clone();
         match act {
             Action::Make(key, release) => {
+                let _turn = self.makes.acquire().await;
                 let made = match self.make(key, release).await {
                     Ok(made) => made,
                     Err(ApiError::Refused(code, why)) => CreateResult::Refused(code, why),

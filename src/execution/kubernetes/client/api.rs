@@ -38,6 +38,8 @@ const PAGES_MAX: u32 = 1_000;
 const CALLS_AT_ONCE: usize = 8;
 const CALLS_PER_SECOND: u64 = 20;
 const CALLS_BURST: u64 = 40;
+/// How many readers of pods' output compete for that rate. Hundreds that fail and retry would leave none for starts.
+const OUTPUTS_AT_ONCE: usize = 2;
 /// Longest wait that a server may ask for.
 const RETRY_AFTER_MAX: Span = Span::secs(60);
 /// Precedes the HTTP status in an [`ApiError::Unknown`].
@@ -96,6 +98,7 @@ pub struct Api {
     /// The server's URL, for messages.
     pub url: String,
     at_once: Semaphore,
+    outputs: Semaphore,
     page: u32,
     pace: Mutex<RateLimiter>,
 }
@@ -184,7 +187,8 @@ impl Api {
         let pace = RateLimiter { left: CALLS_BURST * 1_000_000, at: now, silent_until: now };
         let page = access.page.unwrap_or(PAGE).max(1);
         let at_once = Semaphore::new(CALLS_AT_ONCE);
-        Ok(Self { client, account, namespace, url, at_once, page, pace: Mutex::new(pace) })
+        let outputs = Semaphore::new(OUTPUTS_AT_ONCE);
+        Ok(Self { client, account, namespace, url, at_once, outputs, page, pace: Mutex::new(pace) })
     }
 
     /// The API path of a kind in this namespace, as for `apis/batch/v1` and `jobs`.
@@ -399,7 +403,9 @@ impl Api {
         silence: Duration,
     ) -> Result<Lines, ApiError> {
         let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}");
+        let permit = self.outputs.acquire().await.map_err(unknown)?;
         self.wait_turn().await;
+        drop(permit);
         self.stream(&path, silence).await
     }
 
