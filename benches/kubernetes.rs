@@ -209,14 +209,22 @@ fn play_kubelets(admin: &Admin, nodes: u64) -> u64 {
 /// What its own running jobs cost a peer. One job in 1,000 is replaced each second.
 fn running_jobs(admin: &Admin, jobs: u64) {
     let nodes = jobs.div_ceil(7);
-    let lease =
-        |n| json!({ "metadata": { "name": format!("far{n}") }, "spec": { "leaseDurationSeconds": 40 } });
+    // The node controller sees no renewal of a lease that it first saw without a time.
+    let spec = json!({ "leaseDurationSeconds": 40, "renewTime": "2000-01-01T00:00:00.000000Z" });
+    let lease = |n| json!({ "metadata": { "name": format!("far{n}") }, "spec": spec });
     admin.send("POST", (0..nodes).map(|n| (LEASES.to_owned(), lease(n))));
     add_nodes(admin, nodes);
     let peer = Peer::start("large", "");
     // Without a kubelet there is no supervisor, so the jobs need no lease.
     let spec = "resources: {gpus: 'H200:1'}\non_lost_contact: {grace: never}\nrun: sleep 3600\n";
-    let mut ids = Vec::from_iter((0..jobs).map(|_| submit(&peer.state, spec)));
+    let mut ids = Vec::new();
+    for n in 0..jobs {
+        // A node whose lease runs out meanwhile would stay not ready.
+        if n % 100 == 0 {
+            play_kubelets(admin, nodes);
+        }
+        ids.push(submit(&peer.state, spec));
+    }
     let all_run = || {
         harness::until_within(Duration::from_secs(900), "all pods run", || {
             std::thread::sleep(KUBELETS_EVERY);
