@@ -190,3 +190,9 @@ fn an_array_may_fail_because_one_of_its_jobs_saved_nothing_before_its_sites_limi
         holds(&run(seed, &super::Fixed::only(Mix::draw_up_to(seed, Form::Caps).forms())));
     }
 }
+
+#[test]
+fn the_outputs_of_a_group_that_has_succeeded_are_awaited_while_its_cluster_is_cut_off() {
+    let forms = Mix::draw_up_to(9_111_966, Form::Caps).forms();
+    holds(&run(9_111_966, &super::Fixed::only(forms)));
+}

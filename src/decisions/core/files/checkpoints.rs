@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Epoch, JobId, PeerName, Span, TreeId};
-use starling_model::JobRecord;
 use starling_model::files::flow::{Class, Flow};
 use starling_model::files::{CheckpointId, StoredTree, holders};
 use starling_model::record::extension::Amendment;
@@ -20,6 +19,7 @@ use starling_model::record::trace::{self, SpanNote};
 use starling_model::record::{Birth, resume};
 use starling_model::report::{Liveness, View};
 use starling_model::spec::{Group, PlacementSpec};
+use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{AttemptKey, Event, Output};
 use starling_protocol::data::{DataCommand, DataEvent, Restore};
 use starling_protocol::message::Message;
@@ -326,8 +326,13 @@ pub(crate) fn chase(cx: &mut Context, record: &JobRecord, waited: Span) {
     if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
         return;
     }
+    // Files are given up only for the sake of a next attempt. A group that has ended gets one only if its job restarts,
+    // and otherwise these files are a part of the job's result.
+    let job = record.group_of.as_ref().and_then(|of| cx.acceptor.job(&of.parent));
+    let may_give_up = record.placement.is_some()
+        || job.is_none_or(|job| job.state == JobState::Pending || job.epoch != record.epoch);
     if let Some(epoch) = hand_over::awaited(record) {
-        if waited > Span::ZERO && !hand_over::expire(cx, record, epoch, waited) {
+        if waited > Span::ZERO && !(may_give_up && hand_over::expire(cx, record, epoch, waited)) {
             // This replica may have missed the last change, or the cluster may have lost its disk.
             cx.propose(&record.birth, Task::Read, Purpose::CheckCopy);
             let member = record.cluster_of(epoch).and_then(|cluster| cx.view.members.get(cluster));
@@ -336,6 +341,7 @@ pub(crate) fn chase(cx: &mut Context, record: &JobRecord, waited: Span) {
             }
         }
     } else if let Some((checkpoint, stored)) = record.checkpoint_to_restore()
+        && may_give_up
         && !stored.durable
         && stored.out_of_reach(cx.view)
     {
