@@ -1,4 +1,4 @@
-//! What the API server bears: lists in pages, and reads that do not grow with the number of jobs.
+//! What the API server bears: lists in pages, reads that do not grow with the number of jobs, and bursts of starts.
 
 use std::sync::atomic::Ordering;
 
@@ -7,8 +7,8 @@ use starling::backends::conformance::{Ear, key, script, wait_until};
 use starling::base::Span;
 use starling::model::Outcome;
 
-use super::backend::{Desk, lines};
-use super::ground::{Ground, NODES, block_on};
+use super::backend::{Desk, lines, wait_until_async};
+use super::ground::{Ground, JOBS, NODES, block_on};
 use super::proxy::{Fault, Proxy};
 
 pub fn lists_come_in_pages() {
@@ -85,5 +85,28 @@ pub fn reads_do_not_grow_with_jobs() {
         for n in 0..running {
             assert_eq!(ear.ended(key(n + 1)).await, Outcome::Exited(0));
         }
+    });
+}
+
+/// A start creates a suspended Job, and releases it with a later call.
+pub fn the_first_jobs_of_a_burst_do_not_wait_for_the_last() {
+    const BURST: u8 = 40;
+    block_on(async {
+        let ground = Ground::make().await;
+        let desk = Desk::new(&ground, &ground.url, "burst", |_| {}).await;
+        let _ear = Ear::adopt(&*desk.backend).await;
+        // Each takes a whole node, so that most pods cost the machine nothing.
+        let mut spec = script("sleep 600");
+        spec.resources.gpus = 4;
+        for n in 1..=BURST {
+            desk.go(key(n), spec.clone()).await;
+        }
+        wait_until_async("all Jobs are released", async || {
+            let jobs = ground.list(JOBS).await;
+            let suspended = jobs.iter().filter(|job| job["spec"]["suspend"] == true).count();
+            assert!(suspended <= 8, "{suspended} of {} Jobs are half started", jobs.len());
+            jobs.len() == usize::from(BURST) && suspended == 0
+        })
+        .await;
     });
 }

@@ -131,6 +131,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     told::nodes_and_images_as_they_change,
     load::lists_come_in_pages,
     load::reads_do_not_grow_with_jobs,
+    load::the_first_jobs_of_a_burst_do_not_wait_for_the_last,
     faults::a_server_that_is_away_ends_nothing,
     faults::a_ttl_that_deletes_what_finished_runs_nothing_again,
     absence::answers_after_45_seconds_start_nothing_twice,
