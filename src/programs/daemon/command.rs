@@ -246,6 +246,7 @@ fn settings(mut args: UpArgs) -> Result<ParsedSettings, String> {
     let api = api_addresses(&args);
     let has_machines = take_machines(&mut args);
     let mut extra = ExtraConfig::default();
+    let mut sets_grace = false;
     let mut config = match &args.config {
         None => Config { listen: SocketAddr::from(([127, 0, 0, 1], 0)), ..Config::default() },
         Some(file) => {
@@ -257,7 +258,8 @@ fn settings(mut args: UpArgs) -> Result<ParsedSettings, String> {
             // This check names the mistakes of all sections.
             let config = Config::check(&text).map_err(describe)?;
             extra = ExtraConfig::check(&text).map_err(describe)?;
-            if starling_model::config::sets_grace(&text) {
+            sets_grace = starling_model::config::sets_grace(&text);
+            if sets_grace {
                 extra.jobs.extend_grace.get_or_insert(false);
             }
             config
@@ -313,7 +315,7 @@ fn settings(mut args: UpArgs) -> Result<ParsedSettings, String> {
         extra.machines = None;
     }
     settings.shown = starling_model::config::shown(&config, &extra);
-    Ok(ParsedSettings { base: settings, extra })
+    Ok(ParsedSettings { base: settings, extra, sets_grace })
 }
 
 /// Splits `[TOKEN@]HOST[:PORT]`. The token is empty if there is none.
@@ -446,6 +448,21 @@ mod tests {
         assert!(!shown.contains("hush") && shown.contains("backend = \"machines\""), "{shown}");
         assert!(Config::check(&shown).is_ok(), "{shown}");
         assert_eq!(ExtraConfig::check(&shown).expect("valid").node_pools["cloud"].count, 1);
+    }
+
+    #[test]
+    fn a_grace_period_that_is_set_holds_although_it_equals_the_default() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = folder.path().join("starling.toml");
+        for (timing, seconds) in [("", 45), ("[timing]\ngrace = \"2m\"\n", 120)] {
+            std::fs::write(&file, format!("{timing}[jobs]\nextend_grace = true\n")).expect("written");
+            let settings =
+                settings(UpArgs { config: Some(file.clone()), ..UpArgs::default() }).expect("settings");
+            assert_eq!(
+                (settings.grace_before_pause(), settings.extends_grace()),
+                (starling_base::Span::secs(seconds), true)
+            );
+        }
     }
 
     #[test]

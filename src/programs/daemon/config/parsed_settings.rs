@@ -20,6 +20,8 @@ const APPENDED: &str = "\n[jobs]\n";
 pub(crate) struct ParsedSettings {
     pub base: Settings,
     pub extra: ExtraConfig,
+    /// Whether the file has `timing.grace`. Its value may equal the default.
+    pub sets_grace: bool,
 }
 
 impl Deref for ParsedSettings {
@@ -58,7 +60,7 @@ impl ParsedSettings {
         } else if redacted != extra {
             base.shown = redacted.to_toml();
         }
-        Ok(Self { base, extra })
+        Ok(Self { base, extra, sets_grace: false })
     }
 
     /// The `[machines]` section, if agents run the jobs. `BackendKind` has no variant for that backend.
@@ -71,7 +73,7 @@ impl ParsedSettings {
     }
 
     fn has_default_grace(&self) -> bool {
-        self.grace == pause::GRACE_WITHOUT_PAUSE
+        !self.sets_grace && self.grace == pause::GRACE_WITHOUT_PAUSE
     }
 
     pub fn extends_grace(&self) -> bool {
