@@ -95,7 +95,8 @@ def measure(cluster: Cluster, args: argparse.Namespace) -> dict[str, float]:
     os.kill(cluster.peer, signal.SIGSTOP)
     time.sleep(args.grace)
     until("all jobs are paused", lambda: logs_with("is paused") + len([*Path(PEER).glob("attempts/*/ended")]) >= args.jobs)
-    check(logs_with("is paused") == args.jobs, f"only {logs_with('is paused')} jobs were paused, and the others were killed")
+    ends = [file.read_text() for file in Path(PEER).glob("attempts/*/ended")]
+    check(logs_with("is paused") == args.jobs, f"only {logs_with('is paused')} jobs were paused; the others ended like this: {ends[:5]}")
     # The other peers declare the lease expired a little later.
     time.sleep(args.grace / 3)
     began = time.monotonic()
