@@ -7,9 +7,9 @@ use std::fs;
 
 use starling_base::Span;
 
-/// The processor time to allow for each of the machine's threads. That is about three times what the pause of a small
-/// job takes, together with the threads of its supervisor.
-const PER_THREAD: Span = Span::millis(1);
+/// The processor time to allow for each of the machine's threads. A small job and its supervisor have six, and their
+/// pause makes a few hundred system calls, which are slow on a busy virtual machine.
+const PER_THREAD: Span = Span::millis(2);
 
 /// The time that all pauses may need together. It is zero if the kernel does not tell.
 pub(super) fn time_for_pauses() -> Span {
@@ -35,8 +35,8 @@ mod tests {
     #[test]
     fn the_time_grows_with_the_threads_of_each_processor() {
         let loadavg = "0.52 0.58 0.59 3/18000 4711\n";
-        assert_eq!(estimate(loadavg, "0-1\n"), Some(Span::secs(9)));
-        assert_eq!(estimate(loadavg, "0,2-5,8-102\n"), Some(Span::millis(180)));
+        assert_eq!(estimate(loadavg, "0-1\n"), Some(Span::secs(18)));
+        assert_eq!(estimate(loadavg, "0,2-5,8-102\n"), Some(Span::millis(360)));
         assert_eq!([estimate(loadavg, ""), estimate("", "0")], [None, None]);
     }
 }

@@ -46,7 +46,8 @@ pub(crate) struct LeasePause {
     /// The last time when the lease was so old that another node of the gang may have been paused.
     nearly_at: Option<Instant>,
     has_reported_obstacle: bool,
-    /// When the time that a pause needs may be estimated again.
+    /// The time that all pauses of this machine may need, and when it may be estimated again.
+    time_for_pauses: Span,
     estimate_at: Instant,
     /// The number of times that the job has resumed, and the time of the last.
     resumed: (u32, Option<Instant>),
@@ -183,7 +184,8 @@ impl Guard {
             && lock(&shared.state).since.is_none()
         {
             self.lease_pause.estimate_at = now + deadline.poll_interval();
-            deadline.allow_for_pause(crowd::time_for_pauses());
+            self.lease_pause.time_for_pauses = crowd::time_for_pauses();
+            deadline.allow_for_pause(self.lease_pause.time_for_pauses);
         }
         let mut state = lock(&shared.state);
         if state.since.is_some() {
@@ -272,7 +274,8 @@ impl Guard {
         let deadline = self.deadline?;
         let usual = deadline.poll_interval();
         if self.lease_pause.is_paused() {
-            Some(usual.min(ASK_EVERY))
+            // On a crowded machine, these checks would take the processors from the pauses that are still under way.
+            Some(usual.min(ASK_EVERY.max(self.lease_pause.time_for_pauses.scale(1, 2))))
         } else if self.asker.is_none() && !deadline.is_overdue(clock::now()) {
             // A lease file keeps its renewal until it is read, whereas a remote lease counts from the last question.
             Some(usual.scale(2, 1))
