@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +106,10 @@ def enter_own_network() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
+def sees_all_alive(peer: str) -> bool:
+    return sum(cluster["liveness"] == "alive" for cluster in starling(peer, "cluster", "list")["clusters"]) == len(CLUSTERS)
+
+
 def start_mesh(
     stack: ExitStack,
     settings: str = "",
@@ -130,6 +135,9 @@ def start_mesh(
         group = 60_000 + len(clusters) if own_network else None
         clusters[name] = Cluster(name, *flags, group=group, address=address, kind=(kinds or {}).get(name, ()))
         stack.callback(clusters[name].kill)
+    for name in CLUSTERS:
+        # A peer refuses jobs until it has heard from the members that have just joined.
+        until(f"{name} sees all peers alive", partial(sees_all_alive, name))
     return clusters
 
 
