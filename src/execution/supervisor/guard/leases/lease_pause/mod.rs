@@ -26,7 +26,8 @@ use crate::attempts::folder::{UNPAUSABLE_FILE, write_json_unsynced};
 use crate::guard::remote::What;
 use crate::guard::{Guard, LOST_CONTACT, Rank};
 
-/// How often a paused guard checks for a renewal. The ranks of a gang resume within about this time of each other.
+/// How often a paused guard checks for a renewal, unless its machine is crowded. The ranks of a gang resume within about
+/// this time of each other.
 const ASK_EVERY: Span = Span::secs(1);
 /// The time after a pause in which a failure is blamed on that pause. A timeout that has passed meanwhile fires at
 /// once, but NCCL and torchrun's rendezvous may need ten minutes to find a broken connection, and then some time to
