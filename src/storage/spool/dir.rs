@@ -22,7 +22,7 @@ const NAMES_MAX: usize = 2_000_000;
 /// The size limit of a stored value. It allows a list of as many files as a checkpoint may have.
 const STORED_BYTES_MAX: u64 = 128 << 20;
 /// The flags for opening untrusted paths. Without `NONBLOCK`, opening a FIFO would block for ever.
-const SAFE_OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
+pub(crate) const SAFE_OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
 
 /// An open folder.
 pub(crate) struct Dir(pub File);

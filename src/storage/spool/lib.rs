@@ -71,6 +71,7 @@ pub use self::names::is_diagnostic;
 pub use self::observer::{Observation, Observer, Saving};
 pub use self::open_files::{OpenFiles, SignalEffect};
 pub use self::queue::Spooled;
+pub use self::queue::flush::FlushRequests;
 pub use self::times::Times;
 pub use self::votes::{SnapshotBallot, SnapshotTally};
 

@@ -1,5 +1,7 @@
 //! The queue of complete snapshots: how they enter it, and how the peer takes them out and reports on them.
 
+pub(crate) mod flush;
+
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -251,11 +253,6 @@ impl Spool {
     /// The progress that [`Self::publish`] last wrote.
     pub fn progress(&self) -> io::Result<Progress> {
         Ok(self.open(SPOOL)?.get(PROGRESS).unwrap_or_default())
-    }
-
-    /// The number of the last snapshot of any kind, or 0.
-    pub fn last_snapshot(&self) -> io::Result<u64> {
-        Ok(self.open(SPOOL)?.get(SEQUENCE).unwrap_or(0))
     }
 
     /// The number of the last committed snapshot, or 0.

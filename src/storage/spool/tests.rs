@@ -8,6 +8,7 @@ use starling_base::{Instant, Span};
 use super::automatic::PollOutcome;
 use super::*;
 
+mod flush;
 mod gangs;
 mod history;
 mod saves;

@@ -20,6 +20,7 @@ use super::leases::deadline::Deadline;
 use super::leases::watchdog::set_timer;
 use super::logs::Stream;
 use super::monitoring::monitor::Monitor;
+use super::monitoring::sampler::Sampler;
 use super::remote::Asker;
 use super::stops::notice::NoticeAllowance;
 use super::{Guard, LOST_CONTACT, Rank, Stopping, checkpoints, outcome_of, own_log, reaped, stopped_by};
@@ -313,6 +314,7 @@ impl Guard {
         let own = own.chain(self.signals.fds());
         let own = own.chain(self.asker.iter().filter_map(Asker::fd));
         let own = own.chain(self.memory_alarm.iter().filter_map(MemoryAlarm::fd));
+        let own = own.chain(self.sampler.iter().filter_map(Sampler::flush_fd));
         let mut fds: Vec<PollFd<'_>> =
             own.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).chain(streams).collect();
         // The timeout makes up for a lost wake-up, and lets orphans be reaped.
@@ -326,7 +328,13 @@ impl Guard {
         if let Some(asker) = &mut self.asker {
             asker.listen(woken);
         }
+        let flushes = self.sampler.as_ref().map_or(0, Sampler::flushes_requested);
         self.copy_output();
+        if flushes > 0
+            && let Some(sampler) = &self.sampler
+        {
+            sampler.flush(flushes);
+        }
     }
 
     pub(super) fn copy_output(&mut self) {

@@ -55,14 +55,28 @@ fn task(measured: Measured) -> Task {
     Task::Amend(Amendment::Measured(Box::new(measured)))
 }
 
+/// Adds a measurement to the known one. That of a checkpoint may overtake those of the attempt's start and its end.
+fn merge(known: &mut Measurement, new: Measurement) {
+    if known.is_final {
+        return;
+    }
+    if new.is_final {
+        *known = new;
+        return;
+    }
+    if new.metrics.as_ref().is_some_and(|metrics| !metrics.is_empty()) {
+        known.metrics = new.metrics;
+    }
+    known.rent_usd_micro = new.rent_usd_micro.or(known.rent_usd_micro);
+}
+
 impl Executor {
     /// Keeps a measurement for the attempt's next write to its record.
     pub fn on_measured(&mut self, key: AttemptKey, measurement: Box<Measurement>) {
-        // A checkpoint's measurement may overtake the attempt's end.
-        if let Some(attempt) = self.attempts.get_mut(&key)
-            && attempt.measurement.as_ref().is_none_or(|known| !known.is_final)
-        {
-            attempt.measurement = Some(measurement);
+        let Some(attempt) = self.attempts.get_mut(&key) else { return };
+        match &mut attempt.measurement {
+            Some(known) => merge(known, *measurement),
+            None => attempt.measurement = Some(measurement),
         }
     }
 
@@ -116,6 +130,24 @@ impl Executor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_order_of_an_attempts_measurements_does_not_matter() {
+        let metrics = r#"{"curves":{"started_at_ms":7,"metrics":{"loss":{"last":"1"}}},"has_ignored":false}"#;
+        let checkpoint =
+            Measurement { metrics: serde_json::from_str(metrics).unwrap(), ..Default::default() };
+        let start =
+            Measurement { metrics: Some(Reported::default()), rent_usd_micro: Some(5), ..Default::default() };
+        let end = Measurement { is_final: true, ..Default::default() };
+        let both = Measurement { rent_usd_micro: Some(5), ..checkpoint.clone() };
+        for (other, expected) in [(&start, &both), (&end, &end)] {
+            for (first, second) in [(other, &checkpoint), (&checkpoint, other)] {
+                let mut known = first.clone();
+                merge(&mut known, second.clone());
+                assert_eq!(&known, expected);
+            }
+        }
+    }
 
     #[test]
     fn the_stored_form_of_totals_stays_readable() {
