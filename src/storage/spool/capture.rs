@@ -128,7 +128,6 @@ impl Capturer {
 
     /// Tries to take a snapshot. Returns whether a new one was queued, or else the gang's objection.
     pub fn capture(&mut self, now: Instant, with_pause: bool, judge: MomentCheck<'_>) -> Result<bool, Vote> {
-        self.spool.await_flush(self.voter.node);
         let began = clock::now();
         self.refusal = None;
         match with_pause.then(|| self.pauser.pause()) {

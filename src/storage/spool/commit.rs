@@ -36,7 +36,7 @@ impl Spool {
     /// Takes a snapshot, once all ranks have asked for it. On return the job may change its files again.
     pub fn commit(&self, commit: &Commit<'_>) -> Result<Committed, Error> {
         if commit.rank > 0 {
-            self.await_flush(commit.rank);
+            self.await_flush(commit);
             return CommitRound::join(self, commit).map_err(not_taken)?.follow(commit.rank);
         }
         let spool = self.open(SPOOL).map_err(not_taken)?;
@@ -47,7 +47,7 @@ impl Spool {
         let mut began = clock::now();
         let prepared = round.gather().and_then(|()| {
             // This comes after the other ranks have arrived, because they may have the same supervisor.
-            self.await_flush(0);
+            self.await_flush(commit);
             let mut prepare = || {
                 let settings = settings(&spool)?;
                 if settings.lockstep {

@@ -9,6 +9,7 @@
 //! ROOT/job/spool/snapshot-7-KIND-TIME/  a complete snapshot; it gets this name by a rename. TIME includes how long it took
 //! ROOT/job/spool/cache/                 hard links to the last snapshot's files, so unchanged ones are not copied again
 //! ROOT/job/spool/NAME                   small values, such as counters
+//! ROOT/job/spool/flush-0                a FIFO, through which a commit asks the supervisor to read the job's output
 //! ROOT/kept.json                        the folders in the working folder that stand in for the checkpoint folder, if any
 //! ROOT/claimed/snapshot-…/              snapshots that are being stored
 //! ```

@@ -255,6 +255,11 @@ impl Spool {
         Ok(self.open(SPOOL)?.get(PROGRESS).unwrap_or_default())
     }
 
+    /// The number of the last snapshot of any kind, or 0.
+    pub fn last_snapshot(&self) -> io::Result<u64> {
+        Ok(self.open(SPOOL)?.get(SEQUENCE).unwrap_or(0))
+    }
+
     /// The number of the last committed snapshot, or 0.
     pub fn last_commit(&self) -> io::Result<u64> {
         Ok(self.open(SPOOL)?.get(LAST_COMMIT).unwrap_or(0))

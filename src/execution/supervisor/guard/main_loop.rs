@@ -20,7 +20,7 @@ use super::leases::deadline::Deadline;
 use super::leases::watchdog::set_timer;
 use super::logs::Stream;
 use super::monitoring::monitor::Monitor;
-use super::monitoring::sampler::Sampler;
+use super::monitoring::sampler::Flusher;
 use super::remote::Asker;
 use super::stops::notice::NoticeAllowance;
 use super::{Guard, LOST_CONTACT, Rank, Stopping, checkpoints, outcome_of, own_log, reaped, stopped_by};
@@ -38,6 +38,7 @@ impl Guard {
         if started.is_ok() {
             self.watch_ranks();
         }
+        self.flusher = None;
         self.end_monitor();
         let ending = self.ending();
         if self.notice.told_to_end && self.stopping.is_none() {
@@ -314,7 +315,7 @@ impl Guard {
         let own = own.chain(self.signals.fds());
         let own = own.chain(self.asker.iter().filter_map(Asker::fd));
         let own = own.chain(self.memory_alarm.iter().filter_map(MemoryAlarm::fd));
-        let own = own.chain(self.sampler.iter().filter_map(Sampler::flush_fd));
+        let own = own.chain(self.flusher.iter().filter_map(Flusher::fd));
         let mut fds: Vec<PollFd<'_>> =
             own.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).chain(streams).collect();
         // The timeout makes up for a lost wake-up, and lets orphans be reaped.
@@ -328,12 +329,14 @@ impl Guard {
         if let Some(asker) = &mut self.asker {
             asker.listen(woken);
         }
-        let flushes = self.sampler.as_ref().map_or(0, Sampler::flushes_requested);
+        let commits = self.flusher.as_ref().map_or(0, Flusher::waiting);
         self.copy_output();
-        if flushes > 0
-            && let Some(sampler) = &self.sampler
-        {
-            sampler.flush(flushes);
+        if let Some(flusher) = &mut self.flusher {
+            if commits > 0 {
+                flusher.flush(commits);
+            }
+            // Each question to a silent peer blocks this loop for seconds, and the job must not wait with it.
+            flusher.set_enabled(self.asker.as_ref().is_none_or(|asker| asker.fd().is_some()));
         }
     }
 

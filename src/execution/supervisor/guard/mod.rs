@@ -51,7 +51,7 @@ use self::leases::deadline::Deadline;
 use self::leases::watchdog::Watchdog;
 use self::logs::Stream;
 use self::monitoring::monitor::Monitor;
-use self::monitoring::sampler::Sampler;
+use self::monitoring::sampler::{Flusher, Sampler};
 pub use self::pod::{
     HOSTS_FILE, HOSTS_VARIABLE, TRIAL_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text,
 };
@@ -173,6 +173,7 @@ struct Guard {
     transfers: Option<Transfers>,
     background_transfer: files::transfer::BackgroundTransfer,
     forwarding: streams::forwarder::Forwarding,
+    flusher: Option<Flusher>,
 
     // Secrets.
     secrets: starling_model::secrets::SecretValues,
@@ -243,6 +244,7 @@ impl Guard {
             transfers,
             background_transfer: files::transfer::BackgroundTransfer::default(),
             forwarding: streams::forwarder::Forwarding::default(),
+            flusher: None,
             others_save_until: None,
             secrets: Default::default(),
             secret_patterns: None,

@@ -74,6 +74,7 @@ impl Guard {
         self.monitor = Monitor::start(&self.spec, &self.dir, &self.wake, own.start, &self.pauses)
             .map_err(|e| format!("the supervisor cannot start its monitor thread: {e}"))?;
         self.sampler = Sampler::new(&self.spec, &self.dir, self.monitor.clone(), self.pauses.clone());
+        self.flusher = self.sampler.as_ref().and_then(|sampler| sampler.flusher(&self.spec));
         self.serve_pauses(own).map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
         self.start_syncer().map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
         self.sandbox.start()?;

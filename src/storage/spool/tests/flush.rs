@@ -1,4 +1,4 @@
-//! A snapshot waits for the supervisor to read the job's output.
+//! A commit waits for the supervisor to read the job's output.
 
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -33,11 +33,16 @@ fn a_supervisor_that_is_blocked_or_gone_costs_no_snapshot() {
     let (spool, _folder) = spool(false);
     let requests = spool.flush_requests(0).unwrap();
     save(&spool, 1);
-    spool.commit(&ALONE).unwrap();
+    spool.commit(&Commit { patience: Span::millis(100), ..ALONE }).unwrap();
     assert_eq!(requests.count(), 1);
     drop(requests);
+    let requests = spool.flush_requests(0).unwrap();
     save(&spool, 2);
-    spool.commit(&ALONE).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| spool.commit(&ALONE).unwrap());
+        await_request(&requests);
+        drop(requests);
+    });
     assert_eq!(drain(&spool), [(1, true, 1), (2, true, 2)]);
 }
 

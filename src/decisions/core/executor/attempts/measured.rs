@@ -55,7 +55,8 @@ fn task(measured: Measured) -> Task {
     Task::Amend(Amendment::Measured(Box::new(measured)))
 }
 
-/// Adds a measurement to the known one. That of a checkpoint may overtake those of the attempt's start and its end.
+/// Adds a measurement to the known one. That of a checkpoint may come before that of the attempt's start, or after that
+/// of its end.
 fn merge(known: &mut Measurement, new: Measurement) {
     if known.is_final {
         return;

@@ -3,10 +3,10 @@
 //! A thread of its own asks the GPU driver and `/proc`, because a failing GPU can make a call hang and the guard (the
 //! attempt's supervisor) has a deadline to keep. That thread never holds the lock on the samples during such a call.
 
+mod flush;
 mod metric_lines;
 mod process_tree;
 
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
@@ -15,8 +15,9 @@ use starling_base::{Bytes, Instant, Span, lock};
 use starling_model::monitoring::samples::{self, Samples};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
-use starling_spool::FlushRequests;
+use starling_spool::Spool;
 
+pub(crate) use self::flush::Flusher;
 use self::metric_lines::{LINE_MAX, MetricLines};
 use super::monitor::Monitor;
 use crate::attempts::folder::{AttemptDir, GuardSpec, Remote, write_json_unsynced};
@@ -34,6 +35,10 @@ const LAST_LOOK_WITHIN: Span = Span::secs(3);
 const LOOKUPS_MAX: u32 = 6;
 /// An exact measurement of memory slows the job while it lasts, so the pause after it is this many times as long.
 const PAUSE_PER_EXACT_LOOK: u64 = 200;
+/// How often the spool of a job that reports metrics is checked for a new snapshot. The peer takes longer to store one.
+const SNAPSHOT_POLL: Span = Span::millis(25);
+/// On a shared file system, the pause after such a check is this many times as long as the check.
+const PAUSE_PER_POLL: u64 = 100;
 
 /// While a job does nothing, only one in this many samples is published at once. The others follow with it.
 const IDLE_ROUNDS: u32 = 6;
@@ -48,10 +53,9 @@ struct Recording {
     watts: Option<f64>,
     /// How long the job was paused since that sample.
     paused: Span,
-    /// Whether the job has reported metrics since the samples were last published.
+    /// Whether the job has ever reported metrics, and whether it has since the samples were last published.
+    has_reported: bool,
     has_new_reports: bool,
-    /// Whether a [`SamplerRequest::Publish`] waits for the thread. More than one would crowd out other requests.
-    is_publish_requested: bool,
     /// Until when a busy peer has asked for no regular samples.
     quiet_until: Instant,
 }
@@ -137,8 +141,8 @@ impl SampleRecorder {
 enum SamplerRequest {
     /// The programs run. A static binary brings its own source of GPU readings.
     Begin(Option<Smi>),
-    /// Asks to send the samples to the peer now.
-    Publish,
+    /// The job has reported its first metrics.
+    FirstReport,
     /// Asks for a last check for GPU faults. The thread drops the sender when it is done.
     LastLook(SyncSender<()>),
 }
@@ -148,8 +152,6 @@ pub(crate) struct Sampler {
     sampling: Sampling,
     shared: Arc<SampleRecorder>,
     orders: SyncSender<SamplerRequest>,
-    /// The requests that come before each snapshot, if the job's checkpoints are stored.
-    flush_requests: Option<FlushRequests>,
 }
 
 impl Sampler {
@@ -177,13 +179,13 @@ impl Sampler {
             pauses,
             unfound,
             containers: Vec::new(),
+            spool: share(spec).map(|share| share.spool),
+            snapshot: 0,
         };
         let (orders, received) = sync_channel(3);
         let started = std::thread::Builder::new().name("sampler".into()).spawn(move || thread.run(&received));
         started.inspect_err(|error| own_log::note(&format!("{} is not sampled: {error}", spec.key))).ok()?;
-        // Without a FIFO, a checkpoint gets the metrics of the last regular sample.
-        let flush_requests = share(spec).and_then(|share| share.spool.flush_requests(share.first).ok());
-        Some(Self { sampling, shared, orders, flush_requests })
+        Some(Self { sampling, shared, orders })
     }
 
     /// Begins to sample. Call this once the programs run.
@@ -196,40 +198,12 @@ impl Sampler {
 
     /// A listener for the metrics in one stream of output.
     pub fn listener(&self) -> Listener {
-        Listener { shared: self.shared.clone(), lines: MetricLines::default() }
+        Listener { shared: self.shared.clone(), orders: self.orders.clone(), lines: MetricLines::default() }
     }
 
-    /// A descriptor that is readable while a snapshot waits for [`Self::flush`].
-    pub fn flush_fd(&self) -> Option<BorrowedFd<'_>> {
-        self.flush_requests.as_ref().map(AsFd::as_fd)
-    }
-
-    /// The number of snapshots that wait for [`Self::flush`].
-    pub fn flushes_requested(&self) -> u64 {
-        self.flush_requests.as_ref().map_or(0, FlushRequests::count)
-    }
-
-    /// Publishes new reports, and lets so many snapshots go on. Read the job's output after counting them, and before
-    /// this call.
-    pub fn flush(&self, count: u64) {
-        let Some(requests) = &self.flush_requests else { return };
-        let mut recording = lock(&self.shared.recording);
-        let has_new_reports = recording.has_new_reports;
-        if self.shared.line.is_some() {
-            // The peer may be away, so the thread sends the samples while the snapshot is copied and uploaded.
-            if has_new_reports && !recording.is_publish_requested {
-                recording.is_publish_requested = self.orders.try_send(SamplerRequest::Publish).is_ok();
-            }
-        } else {
-            drop(recording);
-            if has_new_reports {
-                self.shared.publish(false);
-            } else {
-                // The thread may be in the middle of publishing them.
-                drop(lock(&self.shared.is_closed));
-            }
-        }
-        requests.answer(count);
+    /// Begins to answer the job's commits, if its checkpoints are stored.
+    pub fn flusher(&self, spec: &GuardSpec) -> Option<Flusher> {
+        Some(Flusher::new(share(spec)?, self.shared.clone()))
     }
 
     /// Publishes the last samples, once no process of the attempt is left. They say whether a GPU is to blame for a failure.
@@ -255,6 +229,9 @@ struct SamplerThread {
     containers: Vec<i32>,
     monitor: Option<Monitor>,
     pauses: Pauses,
+    /// The spool, if the job's checkpoints are stored, and the last snapshot that was seen in it.
+    spool: Option<Spool>,
+    snapshot: u64,
 }
 
 impl SamplerThread {
@@ -273,7 +250,7 @@ impl SamplerThread {
             // Counted from the start, so that every step gets one sample.
             let wait = Span(every.0 - clock::now().since(began).0 % every.0.max(1));
             match self.wait(orders, clock::now() + wait) {
-                Err(RecvTimeoutError::Timeout) | Ok(SamplerRequest::Publish) => {}
+                Err(RecvTimeoutError::Timeout) | Ok(SamplerRequest::FirstReport) => {}
                 Ok(SamplerRequest::LastLook(_done)) => {
                     return self.shared.note_faults(&meter.read(&self.sampling));
                 }
@@ -315,21 +292,29 @@ impl SamplerThread {
         }
     }
 
-    /// Waits for a request that ends the sampling, and publishes the samples meanwhile whenever that is asked for.
+    /// Waits for a request. Meanwhile, new reports are published as soon as there is a new snapshot, so that the peer
+    /// can put them into the job's record with it. That covers the snapshots which have not waited for a [`Flusher`].
     fn wait(
-        &self,
+        &mut self,
         orders: &Receiver<SamplerRequest>,
         until: Instant,
     ) -> Result<SamplerRequest, RecvTimeoutError> {
         loop {
-            match orders.recv_timeout(until.since(clock::now()).to_std()) {
-                Ok(SamplerRequest::Publish) => {
-                    lock(&self.shared.recording).is_publish_requested = false;
+            let began = clock::now();
+            let mut pause = until.since(began);
+            if let Some(spool) = &self.spool
+                && lock(&self.shared.recording).has_reported
+            {
+                let snapshot = spool.last_snapshot().unwrap_or(self.snapshot);
+                pause = pause.min(clock::now().since(began).scale(PAUSE_PER_POLL, 1).max(SNAPSHOT_POLL));
+                let is_new = std::mem::replace(&mut self.snapshot, snapshot) != snapshot;
+                if is_new && lock(&self.shared.recording).has_new_reports {
                     self.shared.publish(false);
-                    if clock::now() >= until {
-                        return Err(RecvTimeoutError::Timeout);
-                    }
                 }
+            }
+            match orders.recv_timeout(pause.to_std()) {
+                Ok(SamplerRequest::FirstReport) => {}
+                Err(RecvTimeoutError::Timeout) if clock::now() < until => {}
                 other => return other,
             }
         }
@@ -344,6 +329,7 @@ impl SamplerThread {
 /// Passes the metrics in one stream of output on to the samples.
 pub struct Listener {
     shared: Arc<SampleRecorder>,
+    orders: SyncSender<SamplerRequest>,
     lines: MetricLines,
 }
 
@@ -353,6 +339,10 @@ impl Listener {
             let mut recording = lock(&self.shared.recording);
             let after = clock::now().since(recording.began);
             recording.has_new_reports = true;
+            if !std::mem::replace(&mut recording.has_reported, true) {
+                // An error means that the thread has panicked.
+                let _ = self.orders.try_send(SamplerRequest::FirstReport);
+            }
             match line {
                 Some(line) => recording.samples.report(after, line),
                 None => recording.samples.ignore(&format!("a line is longer than {LINE_MAX} bytes")),
