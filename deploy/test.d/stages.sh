@@ -252,7 +252,7 @@ stage_faults() {
 stage_faults_long() {
     suite chaos --ignored
     suite local_backend --ignored servers:: paused::
-    suite system --ignored volumes::
+    suite system --ignored volumes:: whole_snapshots::
 }
 
 # bench CONDITION SCRIPT ARGUMENT...: `expect` with a benchmark, which also fails if it sees a job lost or run twice.

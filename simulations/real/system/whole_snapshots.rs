@@ -10,6 +10,7 @@ use super::resuming::{durable, said, stored};
 const WRITER: &str = include_str!("../../../src/storage/spool/tests/random_writer.py");
 
 #[test]
+#[ignore = "it runs in deploy/test long"]
 fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {
     let mut mesh = Mesh::three();
     let (state, script) = (&mesh.state("alpha").to_owned(), mesh.folder.path().join("writer.py"));
